@@ -1,4 +1,4 @@
-//! One system's servers, publishers and readers, whichever it is.
+//! A common interface to the servers, publishers and readers of Meridian, JetStream and Kafka.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,45 +16,38 @@ use crate::tally::Tally;
 use crate::tools::Tools;
 use crate::usage::Watched;
 
-/// Running servers. Nothing outlives the value.
+/// The running servers of one system. They are killed on drop.
 pub enum Cluster {
-    /// This project's.
     Meridian(World),
-    /// NATS servers.
     JetStream(JetStream),
-    /// Brokers, and MirrorMaker.
+    /// Kafka brokers and MirrorMaker 2.
     Kafka(Box<Kafka>),
 }
 
-/// Hands events over.
+/// A publishing client of any of the systems.
 pub enum Sender {
     /// Meridian's SDK.
     Sdk(Sdk),
-    /// Meridian's `PublishBatches`, one event a message.
+    /// Meridian's `PublishBatches` RPC, with one event per message.
     Messages(Messages),
-    /// Meridian's `Publish`.
+    /// Meridian's unary `Publish` RPC.
     Calls(Calls),
-    /// NATS's client.
     JetStream(jetstream::Publisher),
-    /// Kafka's.
     Kafka(kafka::Publisher),
 }
 
 /// Reads a stream from its beginning.
 pub enum Reader {
-    /// Meridian's SDK.
     Meridian(Box<meridian::Reader>),
-    /// NATS's client.
     JetStream(jetstream::Reader),
-    /// Kafka's.
     Kafka(kafka::Reader),
 }
 
 impl Cluster {
-    /// Starts the servers in a folder that is not there yet, and waits until they are ready.
+    /// Starts the servers in a new directory and waits until they are ready.
     ///
     /// # Errors
-    /// They do not come up; or a peer is asked to run where only Meridian does.
+    /// Fails if a server does not start, or if only Meridian supports the topology.
     pub async fn start(
         system: System,
         place: Place,
@@ -81,10 +74,10 @@ impl Cluster {
         })
     }
 
-    /// This project's.
+    /// Returns the Meridian cluster.
     ///
     /// # Errors
-    /// It is a peer.
+    /// Fails if this is JetStream or Kafka.
     pub fn meridian(&mut self) -> Result<&mut World, BenchError> {
         match self {
             Self::Meridian(world) => Ok(world),
@@ -92,7 +85,7 @@ impl Cluster {
         }
     }
 
-    /// Its processes.
+    /// Returns the server processes.
     pub fn nodes(&self) -> Vec<Watched> {
         match self {
             Self::Meridian(world) => world.nodes(),
@@ -101,7 +94,7 @@ impl Cluster {
         }
     }
 
-    /// Which way to the disk Meridian's large rounds take.
+    /// Returns the I/O mode that Meridian uses for large write rounds.
     pub fn way(&self) -> Option<String> {
         match self {
             Self::Meridian(world) => world.way(),
@@ -109,10 +102,10 @@ impl Cluster {
         }
     }
 
-    /// Has each region keep no more than the newest so many bytes of every stream that is created from now on.
+    /// Limits every stream created from now on to its newest `bytes` bytes in each region.
     ///
     /// # Errors
-    /// It is Kafka.
+    /// Not supported for Kafka.
     pub fn keep(&mut self, bytes: u64) -> Result<(), BenchError> {
         match self {
             Self::Meridian(world) => world.keep(bytes),
@@ -122,10 +115,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Creates a stream where events are published.
+    /// Creates a stream in the publishing region.
     ///
     /// # Errors
-    /// It is refused.
+    /// Fails if the server rejects the request.
     pub async fn create(&self, stream: &str) -> Result<(), BenchError> {
         match self {
             Self::Meridian(world) => world.create(stream).await,
@@ -134,10 +127,10 @@ impl Cluster {
         }
     }
 
-    /// Mirrors it to the second region. Meridian mirrors every stream.
+    /// Mirrors `stream` to the second region. This is a no-op for Meridian, which mirrors every stream.
     ///
     /// # Errors
-    /// It is refused.
+    /// Fails if the server rejects the request.
     pub async fn mirror(&self, stream: &str) -> Result<(), BenchError> {
         match self {
             Self::Meridian(_) => Ok(()),
@@ -146,10 +139,11 @@ impl Cluster {
         }
     }
 
-    /// Keeps the second region from mirroring: by stopping its processes, or because nobody told it to mirror yet.
+    /// Prevents the second region from mirroring. Meridian's processes are paused; the other systems do not mirror
+    /// until requested.
     ///
     /// # Errors
-    /// A process cannot be stopped.
+    /// Fails if a process cannot be paused.
     pub fn hold(&self) -> Result<(), BenchError> {
         match self {
             Self::Meridian(world) => world.pause_second(),
@@ -157,10 +151,10 @@ impl Cluster {
         }
     }
 
-    /// Lets it mirror, and says how many events it had already.
+    /// Resumes mirroring and returns the number of events that the second region already had.
     ///
     /// # Errors
-    /// A process cannot go on, or the mirror is refused.
+    /// Fails if a process cannot be resumed or the mirror is rejected.
     pub async fn let_go(&self, stream: &str) -> Result<u64, BenchError> {
         match self {
             Self::Meridian(world) => {
@@ -172,10 +166,10 @@ impl Cluster {
         }
     }
 
-    /// A publisher in the first region.
+    /// Connects a publisher to the first region.
     ///
     /// # Errors
-    /// It cannot connect, or the system has no such shape.
+    /// Fails if it cannot connect or the system does not support the batch mode.
     pub async fn sender(&self, stream: &str, shape: Shape, tally: Arc<Tally>) -> Result<Sender, BenchError> {
         let no_shape = || Err(BenchError::wrong("only Meridian is measured in this shape"));
         Ok(match self {
@@ -208,10 +202,10 @@ impl Cluster {
         })
     }
 
-    /// A reader in a region.
+    /// Connects a reader to `region`.
     ///
     /// # Errors
-    /// It cannot connect.
+    /// Fails if it cannot connect.
     pub async fn reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
         Ok(match self {
             Self::Meridian(world) => {
@@ -223,10 +217,10 @@ impl Cluster {
         })
     }
 
-    /// How many events the second region has got. Those that it keeps no more count, too.
+    /// Returns the number of events that the second region has received, including those since removed by retention.
     ///
     /// # Errors
-    /// It cannot be asked, or cannot get them all any more.
+    /// Fails if the query fails or the mirror can no longer receive all events.
     pub async fn mirrored(&self, stream: &str) -> Result<u64, BenchError> {
         match self {
             Self::Meridian(world) => world.mirrored(stream).await,
@@ -235,10 +229,11 @@ impl Cluster {
         }
     }
 
-    /// Waits until each region holds exactly so many events, and the same, as far as the system can be asked. What is not to be kept is not missed.
+    /// Waits until each region has exactly `events` events, with equal content as far as the system can report it.
+    /// Events removed by retention count as present.
     ///
     /// # Errors
-    /// They do not.
+    /// Fails if the regions do not converge.
     pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
         match self {
             Self::Meridian(world) => world.verify(stream, events).await,
@@ -247,10 +242,10 @@ impl Cluster {
         }
     }
 
-    /// Ends the servers and removes what they stored.
+    /// Stops the servers and deletes their data.
     ///
     /// # Errors
-    /// They do not end.
+    /// Fails if a server does not stop.
     pub async fn end(self) -> Result<(), BenchError> {
         match self {
             Self::Meridian(world) => world.end().await,
@@ -261,10 +256,10 @@ impl Cluster {
 }
 
 impl Sender {
-    /// Hands an event over; waits while the client's own bounds are reached.
+    /// Sends an event, waiting while the client's buffers are full.
     ///
     /// # Errors
-    /// The client refuses it.
+    /// Fails if the client rejects the event.
     pub async fn send(&mut self, key: Bytes, value: Bytes, due: Duration) -> Result<(), BenchError> {
         match self {
             Self::Sdk(sender) => sender.send(key, value, due).await,
@@ -275,10 +270,10 @@ impl Sender {
         }
     }
 
-    /// Waits until all are acknowledged, or something failed.
+    /// Waits until all events are acknowledged or one has failed.
     ///
     /// # Errors
-    /// The client ended.
+    /// Fails if the client has stopped.
     pub async fn finish(self) -> Result<(), BenchError> {
         match self {
             Self::Sdk(sender) => sender.finish().await,
@@ -291,10 +286,10 @@ impl Sender {
 }
 
 impl Reader {
-    /// The next value.
+    /// Returns the value of the next event.
     ///
     /// # Errors
-    /// Reading ended.
+    /// Fails if the subscription has ended.
     pub async fn next(&mut self) -> Result<Bytes, BenchError> {
         match self {
             Self::Meridian(reader) => reader.next().await,
@@ -342,7 +337,7 @@ mod tests {
         let world =
             World::start_with(&binary, Security::Off, Place::Two, &sites, folder, soon).await.unwrap();
         let mut cluster = Cluster::Meridian(world);
-        // Of some 18 KB.
+        // The test publishes about 18 KB.
         cluster.keep(4 << 10).unwrap();
         cluster.create(STREAM).await.unwrap();
         publish(&cluster, Shape::Single, 0..EACH).await;

@@ -1,48 +1,46 @@
-//! Why a measurement ended without figures.
+//! The error type of the benchmarks.
 
 use std::io;
 
 use meridian_sdk::{ConsumeError, GroupError, PublishError, SdkError};
 
-/// Why a measurement ended without figures. A run that fails writes no results.
+/// An error that aborts a measurement. A failed run writes no results.
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
-    /// The system refuses.
+    /// An I/O operation failed.
     #[error("cannot {doing}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed, phrased to follow "cannot".
         doing: String,
-        /// What it said.
         source: io::Error,
     },
-    /// A call failed.
+    /// An SDK call failed.
     #[error(transparent)]
     Client(#[from] SdkError),
     /// An event was not acknowledged.
     #[error("an event was not acknowledged: {0}")]
     Publish(#[from] PublishError),
-    /// Reading ended.
+    /// A consumer failed.
     #[error(transparent)]
     Consume(#[from] ConsumeError),
-    /// A member of a group cannot go on.
+    /// A consumer group member failed.
     #[error(transparent)]
     Group(#[from] GroupError),
-    /// Kafka's client refuses.
+    /// The Kafka client failed.
     #[error("Kafka: {0}")]
     Kafka(#[from] rdkafka::error::KafkaError),
-    /// A plain call of the gateway failed. It is not tried again: it would count twice.
+    /// A unary gateway call failed. It is not retried, because it would be counted twice.
     #[error("a unary call failed: {0}")]
     Unary(Box<tonic::Status>),
-    /// A task of this program came to an end that it should not come to.
+    /// A benchmark task panicked or was cancelled.
     #[error("a task of the measurement ended: {0}")]
     Task(#[from] tokio::task::JoinError),
-    /// What was measured is not what should be.
+    /// Any other failure, such as an unexpected result.
     #[error("{0}")]
     Wrong(String),
 }
 
 impl BenchError {
-    /// What is not as it should be.
     pub fn wrong(what: impl Into<String>) -> Self {
         Self::Wrong(what.into())
     }
@@ -54,7 +52,7 @@ impl From<tonic::Status> for BenchError {
     }
 }
 
-/// Says what was tried when the system refused.
+/// Returns a function that wraps an I/O error with the operation that failed.
 pub fn io(doing: impl Into<String>) -> impl FnOnce(io::Error) -> BenchError {
     let doing = doing.into();
     move |source| BenchError::Io { doing, source }

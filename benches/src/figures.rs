@@ -1,4 +1,4 @@
-//! Figures that are measured beside the rows: each by itself or by what the same machine does without it, at the whole sizes or at a part of them.
+//! Collects the results of the standalone suites (retention, groups, queues, Kafka listener and billing) into a table.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,39 +11,38 @@ use crate::tools::Tools;
 
 const GIB: f64 = (1_u64 << 30) as f64;
 
-/// A part of the whole sizes.
+/// The fraction of the full workload size to run, in (0, 1].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Part(pub f64);
 
 impl Part {
-    /// So much of these.
+    /// Scales `gib` GiB and returns the result in bytes.
     pub fn bytes(self, gib: f64) -> u64 {
         (gib * GIB * self.0) as u64
     }
 
-    /// So many of these, and at least one.
+    /// Scales a count, to a minimum of one.
     pub fn count(self, whole: u64) -> u64 {
         ((whole as f64 * self.0) as u64).max(1)
     }
 
-    /// Never less than a second: clocks and counters are too coarse.
+    /// Scales a duration, to a minimum of one second because clocks and counters are too coarse below that.
     pub fn time(self, seconds: f64) -> Duration {
         Duration::from_secs_f64((seconds * self.0).max(1.0))
     }
 }
 
-/// A figure, and what it is measured by.
+/// One measured result and its baseline.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Figure {
-    /// What it tells.
     pub what: String,
-    /// As it was measured.
+    /// The measured value, formatted with its unit.
     pub ours: String,
-    /// What the machine did, or the same node without it.
+    /// The formatted baseline, such as the raw machine or the same node without the feature.
     pub beside: String,
-    /// What is judged: mostly one by the other.
+    /// The number checked against `bound`, usually the ratio of `ours` to `baseline`.
     pub value: f64,
-    /// What that is to be.
+    /// The target for `value`, if there is one.
     pub bound: Option<Bound>,
 }
 
@@ -65,11 +64,10 @@ impl Figure {
     }
 }
 
-/// What is measured of them, and what has come of it.
+/// The selected benchmarks of a suite and their results so far.
 pub struct Figures {
-    /// Those that are wanted.
+    /// Names of the selected benchmarks.
     pub names: Vec<&'static str>,
-    /// At which sizes.
     pub part: Part,
     tools: Tools,
     spans: Spans,
@@ -79,10 +77,11 @@ pub struct Figures {
 }
 
 impl Figures {
-    /// Those of these names, or `all`, in a new folder, beside these systems.
+    /// Selects the benchmarks in `only` (or `all` if it is empty), fetches the binaries for `systems` and creates
+    /// `dir`.
     ///
     /// # Errors
-    /// There is no such figure, or no such part.
+    /// Fails if a name is unknown or the scale is out of range.
     pub async fn begin(
         part: f64,
         only: &[String],
@@ -110,12 +109,11 @@ impl Figures {
         Ok(Self { names, part, tools, spans, dir, world, table })
     }
 
-    /// What measuring needs.
     pub fn bench(&self) -> Bench<'_> {
         Bench { tools: &self.tools, spans: self.spans, dir: &self.world }
     }
 
-    /// These were measured.
+    /// Logs the figures and appends them to the table.
     pub fn add(&mut self, figures: Vec<Figure>) {
         for figure in figures {
             eprintln!("  {}: {} beside {}", figure.what, figure.ours, figure.beside);
@@ -123,7 +121,7 @@ impl Figures {
         }
     }
 
-    /// The page.
+    /// Returns the table as Markdown.
     pub fn end(self) -> String {
         let _ = std::fs::remove_dir(self.dir);
         self.table.end()

@@ -1,4 +1,4 @@
-//! What the disk does without any bus: the limits that some rows are measured by, in turn with them.
+//! Raw disk benchmarks, which some rows run in alternation with the real workload as their baseline.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -15,15 +15,15 @@ use crate::record::Outcome;
 
 const NAME: &str = "file";
 const PIECE: usize = 1 << 20;
-/// What a copy reads and writes at once.
+/// Bytes per read and write when copying.
 const COPY_PIECE: usize = 4 << 20;
-/// Written with zeros before it is measured, and gone over again and again.
+/// Size of the file that `append` fills with zeros and then overwrites repeatedly.
 const APPENDED: usize = 256 << 20;
 
-/// Writes blocks of so many bytes, one after the other, each followed by fdatasync, over a file of written zeros.
+/// Writes blocks of `bytes` bytes sequentially over a zero-filled file, with an fdatasync after each.
 ///
 /// # Errors
-/// The disk refuses.
+/// Fails on an I/O error.
 pub async fn append(dir: &Path, bytes: usize, span: Duration) -> Result<Outcome, BenchError> {
     on_a_thread(dir, move |path| {
         write_file(path, APPENDED as u64, false)?;
@@ -42,11 +42,11 @@ pub async fn append(dir: &Path, bytes: usize, span: Duration) -> Result<Outcome,
     .await
 }
 
-/// Writes a file of so many bytes, makes the system forget it, and reads it once from the beginning to the end. Through
-/// the page cache, which reads ahead: past it one thread is slower.
+/// Writes a file of `bytes` bytes, drops the page cache and times one sequential read. The read is buffered, because
+/// read-ahead is faster than direct I/O on one thread.
 ///
 /// # Errors
-/// The disk refuses.
+/// Fails on an I/O error.
 pub async fn read_once(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
     on_a_thread(dir, move |path| {
         write_file(path, bytes, true)?;
@@ -61,11 +61,11 @@ pub async fn read_once(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
     .await
 }
 
-/// Writes a file of so many bytes, makes the system forget it, and copies it: one thread reads what is next while another writes and syncs
-/// what was read, over a file of written zeros.
+/// Writes a file of `bytes` bytes, drops the page cache and times copying it over a zero-filled file. One thread reads
+/// ahead while another writes and syncs.
 ///
 /// # Errors
-/// The disk refuses.
+/// Fails on an I/O error.
 pub async fn copy(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
     on_a_thread(dir, move |path| {
         let to = path.with_extension("copy");
@@ -100,7 +100,7 @@ pub async fn copy(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
     .await
 }
 
-/// Makes the system forget what it has read, and says so where it does not: it is root's to ask.
+/// Drops the page cache, which requires root. Returns a note for the report if that fails.
 pub fn forget_cached() -> Option<String> {
     let asked = std::process::Command::new("sync")
         .status()
@@ -108,10 +108,10 @@ pub fn forget_cached() -> Option<String> {
     asked.is_err().then(|| "read from the page cache: the system was not told to forget it".to_owned())
 }
 
-/// Writes and removes a few GiB, so that the page cache that the first system gets is no colder than the others'.
+/// Writes and deletes a large file, so that the first system measured does not get a colder page cache than the others.
 ///
 /// # Errors
-/// The disk refuses.
+/// Fails on an I/O error.
 pub async fn warm_up(dir: &Path, bytes: u64) -> Result<(), BenchError> {
     on_a_thread(dir, move |path| write_file(path, bytes, true)).await
 }

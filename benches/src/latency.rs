@@ -1,44 +1,42 @@
-//! Times by quantile. Flows in: durations. Flows out: quantiles in microseconds.
+//! Latency histograms and their quantiles.
 
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-/// Over an hour counts as an hour.
+/// Longer latencies are clamped to one hour.
 const MOST_MICROS: u64 = 3_600_000_000;
 
-/// Times, to three digits, from a microsecond to an hour.
+/// A latency histogram with three significant digits, from one microsecond to one hour.
 #[derive(Clone, Debug)]
 pub struct Latencies(Histogram<u64>);
 
 impl Latencies {
-    /// None yet.
     pub fn new() -> Self {
-        // Fixed bounds: one that grows by itself saturates at what it has grown to.
+        // Use fixed bounds, because an auto-resizing histogram saturates at its current size.
         let histogram = Histogram::new_with_bounds(1, MOST_MICROS, 3);
-        Self(histogram.unwrap_or_else(|_| unreachable!("these bounds and three digits are allowed")))
+        Self(histogram.unwrap_or_else(|_| unreachable!("the histogram bounds and precision are valid")))
     }
 
-    /// One more.
     pub fn record(&mut self, time: Duration) {
         let micros = u64::try_from(time.as_micros()).unwrap_or(MOST_MICROS);
         self.0.saturating_record(micros);
     }
 
-    /// Those of another one as well.
+    /// Adds all samples of `other`.
     pub fn merge(&mut self, other: &Self) {
         // Both have the same bounds, so this adds counts and cannot fail.
         let added = self.0.add(&other.0);
         debug_assert!(added.is_ok());
     }
 
-    /// How many.
+    /// Returns the number of samples.
     pub fn count(&self) -> u64 {
         self.0.len()
     }
 
-    /// None if there were none.
+    /// Returns `None` if there are no samples.
     pub fn quantiles(&self) -> Option<Quantiles> {
         let at = |part: f64| self.0.value_at_quantile(part);
         let curve = CURVE.iter().map(|percentile| (*percentile, at(percentile / 100.0)));
@@ -51,20 +49,17 @@ impl Latencies {
     }
 }
 
-/// The percentiles of a curve.
+/// Percentiles at which `Quantiles::curve` is sampled.
 const CURVE: [f64; 14] =
     [0.0, 10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 97.0, 99.0, 99.5, 99.9, 99.95, 99.99, 100.0];
 
-/// In microseconds.
+/// Latency quantiles in microseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Quantiles {
-    /// Half are below.
     pub p50: u64,
-    /// One in a hundred is above.
     pub p99: u64,
-    /// The worst.
     pub max: u64,
-    /// Percentile by percentile.
+    /// Pairs of percentile and latency.
     pub curve: Vec<(f64, u64)>,
 }
 

@@ -1,4 +1,4 @@
-//! What this machine can do at best, measured in the same run: figures of a bus say little without it.
+//! Measures the machine's raw disk, network, memory and CRC throughput, as context for the results of the same run.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -19,32 +19,32 @@ const SIZES: [usize; 3] = [4 << 10, 64 << 10, 1 << 20];
 const COPIED: usize = 1 << 30;
 const TCP_CHUNK: usize = 64 << 10;
 
-/// The machine at one moment.
+/// The machine's raw performance at one point in time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Write, then fdatasync, one after the other, over a file that was written with zeros before.
+    /// Sequential write plus fdatasync over a zero-filled file, for each write size.
     pub disk: [SyncRate; 3],
-    /// One TCP connection over loopback, in bytes a second.
+    /// Throughput of one loopback TCP connection, in bytes per second.
     pub tcp: f64,
-    /// Copying 1 GiB from one place in memory to another, in bytes a second.
+    /// Throughput of a 1 GiB memory copy, in bytes per second.
     pub copy: f64,
-    /// CRC-32C of 1 KiB after 1 KiB, in bytes a second.
+    /// Throughput of CRC-32C over 1 KiB chunks, in bytes per second.
     pub crc: f64,
 }
 
-/// One size of writes.
+/// Synced write performance for one write size.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SyncRate {
-    /// Of each write.
+    /// Size of each write.
     pub bytes: usize,
-    /// A write and its fdatasync.
+    /// Latency of one write and its fdatasync.
     pub took: Quantiles,
-    /// In bytes a second.
+    /// Throughput in bytes per second.
     pub rate: f64,
 }
 
 impl Limits {
-    /// Measures all of them in a folder, one after the other, each for `span`.
+    /// Measures each limit in turn for `duration`, using `dir` for the disk.
     pub fn measure(dir: &Path, span: Duration) -> Result<Self, BenchError> {
         let disk = disk(dir, span)?;
         let tcp = tcp_rate(span).map_err(io("measure the loopback"))?;
@@ -52,7 +52,7 @@ impl Limits {
     }
 }
 
-/// [`Limits::disk`] alone: the smallest writes first.
+/// Measures only [`MachineLimits::disk`], smallest writes first.
 pub fn disk(dir: &Path, span: Duration) -> Result<[SyncRate; 3], BenchError> {
     let path = dir.join("limits");
     let file = zeroed(&path).map_err(io("write the file for measuring the disk"))?;
@@ -78,7 +78,7 @@ fn sync_rate(file: &File, bytes: usize, span: Duration) -> std::io::Result<SyncR
     let mut took = Latencies::new();
     let mut at = 0;
     let begun = Instant::now();
-    // Once at least: one write on a slow disk may take longer than all of the span.
+    // Write at least once, because on a slow disk one write may take longer than `duration`.
     loop {
         let one = Instant::now();
         file.write_all_at(&data, at as u64)?;
@@ -124,7 +124,7 @@ fn tcp_rate(span: Duration) -> std::io::Result<f64> {
 
 fn copy_rate(span: Duration) -> f64 {
     let from = vec![7_u8; COPIED];
-    // Of zeros it would be given when it is first written to, and that would be measured.
+    // Fill with ones: zeroed pages are allocated on first write, and the page faults would be measured.
     let mut to = vec![1_u8; COPIED];
     let (begun, mut total) = (Instant::now(), 0);
     loop {

@@ -1,6 +1,7 @@
-//! Publishes under one load, the same for every system. Open loops send at due times, whatever the servers do, and count
-//! latency from when an event was due, so that a stall counts for all that it held up. Closed loops send as fast as
-//! acknowledgements allow, and count it from when an event was handed over.
+//! Generates the same publish load for every system.
+//!
+//! An open loop sends at fixed due times and measures latency from the due time, so that a stall counts for every event
+//! it delays. A closed loop sends as fast as acks allow and measures latency from the send.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,14 +19,14 @@ use crate::pace::{Events, Pace, Stamp};
 use crate::plan::{Publish, Spans};
 use crate::tally::{Published, Tally};
 
-/// Of the thread that sends at due times: on machines whose cores are all busy it would be late, and the load another one. Others, such as a
-/// user who may not have it, do without.
+/// Nice value of the open-loop sender thread, which would fall behind on a fully loaded machine. It has no effect if
+/// the user may not raise priorities.
 const SENDER_NICE: i32 = -10;
 
-/// Publishes for the spans, and waits for every acknowledgement.
+/// Publishes for the warm-up and measured periods, then waits for all acks.
 ///
 /// # Errors
-/// An event was refused, or not acknowledged in time.
+/// Fails if an event is rejected or not acknowledged in time.
 pub async fn publish(
     sender: Sender,
     load: Publish,
@@ -34,14 +35,15 @@ pub async fn publish(
 ) -> Result<Published, BenchError> {
     let handle = Handle::current();
     let sending = Arc::clone(&tally);
-    // On a thread of its own: the runtime's timers are too coarse for due times, and nothing else is to hold it up.
+    // Use a dedicated thread: the runtime's timers are too coarse for due times, and other tasks must not delay the
+    // sender.
     let sent = spawn_blocking(move || {
         let mut sender = sender;
         if load.pace.is_some() {
             let _ = setpriority_process(None, SENDER_NICE);
         }
         let sent = handle.block_on(send_all(&mut sender, load, spans, &sending));
-        // The thread is used for other things again.
+        // Restore the priority, because the thread returns to the blocking pool.
         let _ = setpriority_process(None, 0);
         sent.map(|sent| (sender, sent))
     });
@@ -54,14 +56,14 @@ pub async fn publish(
                 finished?;
                 return tally.end(late, last);
             }
-            // A queue that drains may take long; one that does not drain is given up.
+            // Keep waiting as long as acks are still arriving.
             Err(_) if tally.total() > before => {}
             Err(_) => return Err(BenchError::wrong("events were not acknowledged in time")),
         }
     }
 }
 
-/// What the sender knows.
+/// Timing statistics collected by the sender.
 struct Sent {
     late: Latencies,
     last: Duration,

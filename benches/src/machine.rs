@@ -1,37 +1,36 @@
-//! Which machine, which code, which profile: what figures are worth nothing without.
+//! Collects the details of the machine and the commit that a run was measured on.
 
 use std::path::Path;
 use std::process::Command;
 
 use serde::Serialize;
 
-/// Where and of what the figures are.
+/// The environment of a benchmark run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Machine {
-    /// As /proc/cpuinfo says.
+    /// Model name from /proc/cpuinfo.
     pub cpu: String,
-    /// How many.
     pub cores: usize,
-    /// In kB, as /proc/meminfo says.
+    /// `MemTotal` from /proc/meminfo.
     pub memory_kib: u64,
-    /// Its release.
+    /// Kernel release.
     pub kernel: String,
-    /// Of the folder that is measured in.
+    /// File system type of the data directory.
     pub file_system: String,
-    /// One, five and fifteen minutes, before anything was measured.
+    /// The 1, 5 and 15 minute load averages before the run.
     pub load: String,
-    /// The compiler.
+    /// Compiler version.
     pub rustc: String,
-    /// As git names it.
+    /// Abbreviated git commit, with a note if the tree has uncommitted changes.
     pub commit: String,
-    /// When.
+    /// Start time of the run in UTC.
     pub date: String,
 }
 
 const UNKNOWN: &str = "not known";
 
 impl Machine {
-    /// Asks. What cannot be told is said to be not known.
+    /// Inspects the machine. Values that cannot be determined are reported as "not known".
     pub fn ask(dir: &Path) -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_path_buf());
@@ -56,7 +55,7 @@ fn or_unknown(text: &str) -> String {
     if text.is_empty() { UNKNOWN.to_owned() } else { text.to_owned() }
 }
 
-/// The first line of a program's answer.
+/// Runs `program` and returns the first line of its output, or `None` if it fails.
 fn said(program: &str, arguments: &[&str]) -> Option<String> {
     let output = Command::new(program).args(arguments).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
@@ -67,7 +66,7 @@ fn commit() -> String {
     let Some(commit) = said("git", &["rev-parse", "--short=12", "HEAD"]) else {
         return UNKNOWN.to_owned();
     };
-    // What this program writes does not count.
+    // Ignore changes to the files that this program generates.
     let written = ["RESULTS.md", "pictures"];
     let written = written.map(|name| format!(":(top,exclude)benches/{name}"));
     let mut changed = vec!["status", "--porcelain", "--untracked-files=no", "--", ":/"];
@@ -79,7 +78,7 @@ fn commit() -> String {
     }
 }
 
-/// `name : value`.
+/// Returns the value of a `name : value` line.
 fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| {
         let (found, value) = line.split_once(':')?;
@@ -87,7 +86,8 @@ fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     })
 }
 
-/// The kind of the file system that a folder is on: that of the longest mount point above it, the last of equals.
+/// Returns the file system type of `dir`: that of the longest matching mount point, or the last if several are equally
+/// long.
 fn file_system<'a>(mounts: &'a str, dir: &Path) -> Option<&'a str> {
     let mounts = mounts.lines().filter_map(|line| {
         let mut fields = line.split_whitespace().skip(1);

@@ -1,8 +1,7 @@
-//! Measures Meridian and its peers side by side, on the same machine, at the same work, and writes what came of it.
+//! Benchmarks Meridian against NATS JetStream and Kafka on the same machine with the same workloads.
 //!
-//! Flows in: a binary `meridian`, the peers that scripts fetch, and a folder on a disk. Flows out: records, a page, pictures.
-//! Must never write a figure that was not measured, nor one of a run in which an event was lost, doubled or differs
-//! between regions.
+//! Writes JSON records, a Markdown report and charts. A run in which an event was lost, duplicated or differs between
+//! regions produces no result.
 
 mod billing;
 mod cluster;
@@ -49,9 +48,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::error::{BenchError, io};
 use crate::plan::{Row, Spans};
 
-/// How long anything may take that should take seconds.
+/// Timeout for operations that normally take a few seconds.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How long threads are waited for when all is over.
+/// Time to wait for blocking threads at exit.
 const LAST_WAIT: Duration = Duration::from_secs(2);
 
 /// Measures Meridian beside NATS JetStream and Kafka with MirrorMaker 2.
@@ -141,13 +140,13 @@ impl Args {
         Spans { turns: self.turns.unwrap_or(spans.turns), ..spans }
     }
 
-    /// None: it is printed.
+    /// Returns the path of the report, or `None` to print it to stdout.
     fn out(&self) -> Option<PathBuf> {
         let is_whole = !self.quick && self.only.is_empty() && self.case.is_empty();
         self.out.clone().or_else(|| is_whole.then(|| tools::folder().join("RESULTS.md")))
     }
 
-    /// None: in the folder that is measured in.
+    /// Returns the path of the records file, or `None` to use the data directory.
     fn records(&self) -> Option<PathBuf> {
         let kept =
             || std::env::var_os("MERIDIAN_BUILD").map(|build| PathBuf::from(build).join("bench.jsonl"));
@@ -158,7 +157,7 @@ impl Args {
 fn main() -> std::io::Result<ExitCode> {
     let runtime = tokio::runtime::Runtime::new()?;
     let code = runtime.block_on(until_done());
-    // A sender on a thread of its own would wait for ever for servers that are gone.
+    // A sender on a blocking thread would wait forever for servers that have stopped.
     runtime.shutdown_timeout(LAST_WAIT);
     Ok(code)
 }
@@ -176,7 +175,7 @@ async fn until_done() -> ExitCode {
     let dir = dir.unwrap_or_else(|| PathBuf::from(format!("data/bench-{}", std::process::id())));
     let outcome = tokio::select! {
         outcome = run(&args, dir.clone()) => outcome,
-        // What is dropped here ends its servers.
+        // Dropping the `run` future kills its servers.
         error = told_to_end() => Err(error),
     };
     match outcome {
@@ -222,7 +221,7 @@ async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
     Ok(run.failures().is_empty())
 }
 
-/// Ctrl-C, or SIGTERM.
+/// Waits for Ctrl-C or SIGTERM.
 async fn told_to_end() -> BenchError {
     let mut terminate = match signal(SignalKind::terminate()) {
         Ok(terminate) => terminate,

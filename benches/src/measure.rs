@@ -1,4 +1,4 @@
-//! One case, from servers that start to copies that agree.
+//! Runs one benchmark case, from starting the servers to verifying that the regions agree.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,31 +22,29 @@ use crate::usage::{Snapshot, Usage, forget_peaks};
 use crate::wan::Wan;
 use crate::warm::{self, WarmUp};
 
-/// A sender that is later than this, once in a hundred, offered another load than the row says.
+/// A result is invalid if the sender's p99 delay exceeds this.
 const LATE_P99_MICROS: u64 = 5_000;
-/// And so did one that took longer for it by more than this.
+/// A result is invalid if the sender achieved less than this fraction of the target rate.
 const LEAST_HELD: f64 = 0.99;
-/// Cores that a host may take away without being named as the cause.
+/// CPU steal, in cores, from which the host is named as the cause of a late sender.
 const STOLEN: f64 = 0.05;
-/// The stream of the load that is measured.
+/// The stream that receives the measured load.
 const STREAM: &str = "measured";
-/// The stream of the loads before that.
 const WARMING: &str = "warming";
-/// The stream of what is there before.
+/// The stream that holds preloaded data.
 const OTHER: &str = "before";
 const LOOK: Duration = Duration::from_millis(5);
-/// Servers that use no more than this part of a core for so long have nothing left to do.
+/// Servers are idle if they use less than `IDLE_CPU_FRACTION` of a core for this long.
 const QUIET: Duration = Duration::from_secs(2);
 const QUIET_PART: f64 = 0.05;
 
-/// What measuring needs.
+/// The binaries, timings and directory with which cases are run.
 #[derive(Debug)]
 pub struct Bench<'a> {
     /// The binaries.
     pub tools: &'a Tools,
-    /// For how long.
     pub spans: Spans,
-    /// A folder that is not there yet.
+    /// Data directory, which must not exist yet.
     pub dir: &'a Path,
 }
 
@@ -54,7 +52,7 @@ impl Bench<'_> {
     /// Measures a case.
     ///
     /// # Errors
-    /// What came is no figure, and why.
+    /// Fails if the case produced no usable result.
     pub async fn measure(&self, case: &Case) -> Result<Outcome, BenchError> {
         let outcome = match case.place {
             Place::Wan(line) => tokio::task::block_in_place(|| {
@@ -65,7 +63,7 @@ impl Bench<'_> {
                 self.measure_at(case, &crate::site::loopback(case.place)).await
             }
         };
-        // What a failed case left.
+        // Remove any data that a failed case left behind.
         let _ = std::fs::remove_dir_all(self.dir);
         outcome
     }
@@ -102,18 +100,18 @@ impl Bench<'_> {
     /// Starts a case's servers.
     ///
     /// # Errors
-    /// They do not come up.
+    /// Fails if a server does not start.
     pub async fn start(&self, case: &Case, sites: &[Site]) -> Result<Cluster, BenchError> {
         Cluster::start(case.system, case.place, sites, self.tools, self.dir.to_path_buf()).await
     }
 
-    /// The same load, as fast as it goes and in a stream of its own, until the system becomes no faster. How long that took.
+    /// Runs the load at full speed on a separate stream until the rate stops rising. Returns how long that took.
     async fn warm_up(&self, cluster: &Cluster, place: Place, load: Publish) -> Result<Duration, BenchError> {
         cluster.create(WARMING).await?;
         if place.mirrors() {
             cluster.mirror(WARMING).await?;
         }
-        // One event a message without a bound is more than some clients and servers hold.
+        // Some clients and servers cannot cope with unbounded single-event messages.
         let bound = matches!(load.shape, Shape::Single | Shape::Call).then_some(WINDOW);
         let load = Publish { pace: None, readers: 0, window: load.window.or(bound), most: None, ..load };
         let begun = Instant::now();
@@ -124,11 +122,11 @@ impl Bench<'_> {
         Ok(took)
     }
 
-    /// Publishes a load again and again, to a stream that has had so many events, until the system becomes no faster. How many the stream has had
-    /// then, and how many came a second at last.
+    /// Repeats the load until the rate stops rising. Returns the stream's total event count and the last rate in events
+    /// per second.
     ///
     /// # Errors
-    /// Events are not acknowledged, or not mirrored.
+    /// Fails if events are not acknowledged or not mirrored.
     pub async fn until_warm(
         &self,
         cluster: &Cluster,
@@ -148,10 +146,10 @@ impl Bench<'_> {
         }
     }
 
-    /// Publishes a load for some seconds, to a stream that has had so many events, until the second region has got all. How many those were.
+    /// Publishes the load for a few seconds and waits until it is mirrored. Returns the number of events sent.
     ///
     /// # Errors
-    /// As [`Bench::until_warm`].
+    /// See [`Bench::publish_until_warm`].
     pub async fn send_some(
         &self,
         cluster: &Cluster,
@@ -167,7 +165,7 @@ impl Bench<'_> {
         Ok(sent)
     }
 
-    /// What is there before the load.
+    /// Creates the streams or data that must exist before the load starts.
     async fn prepare(&self, cluster: &Cluster, before: Before) -> Result<(), BenchError> {
         match before {
             Before::Nothing => return Ok(()),
@@ -185,10 +183,10 @@ impl Bench<'_> {
         self.settle(cluster).await
     }
 
-    /// Until the servers are done with what that left for them to do: it is not the load that is measured.
+    /// Waits until the servers have finished their background work, so that it is not measured.
     ///
     /// # Errors
-    /// A server has ended.
+    /// Fails if a server has exited.
     pub async fn settle(&self, cluster: &Cluster) -> Result<(), BenchError> {
         let begun = Instant::now();
         while begun.elapsed() < PATIENCE {
@@ -201,10 +199,10 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Publishes so many events, as fast as they go.
+    /// Publishes `events` events at full speed.
     pub async fn fill(&self, cluster: &Cluster, stream: &str, events: u64) -> Result<(), BenchError> {
         let load = match cluster {
-            // It refuses what comes while more than some ten thousand messages wait for it.
+            // JetStream rejects messages once about ten thousand are pending.
             Cluster::JetStream(_) => Publish::max(Shape::Single, Some(WINDOW)),
             Cluster::Meridian(_) | Cluster::Kafka(_) => Publish::max(Shape::Batched, None),
         };
@@ -216,10 +214,10 @@ impl Bench<'_> {
         Err(BenchError::wrong(format!("{} events of {events} were published", published.total)))
     }
 
-    /// Publishes a load and waits for its acknowledgements.
+    /// Publishes a load and waits for its acks.
     ///
     /// # Errors
-    /// One does not come.
+    /// Fails if an ack is missing.
     pub async fn send(
         &self,
         cluster: &Cluster,
@@ -232,10 +230,11 @@ impl Bench<'_> {
         load::publish(sender, load, spans, tally).await
     }
 
-    /// Publishes the load that counts, to a stream that has had so many events, and waits until all are read and mirrored.
+    /// Publishes the measured load to a stream that already has `prior_events` events, and waits until everything is
+    /// read and mirrored.
     ///
     /// # Errors
-    /// One is lost, or comes twice.
+    /// Fails if an event is lost or duplicated.
     pub async fn publish(
         &self,
         cluster: &Cluster,
@@ -248,7 +247,7 @@ impl Bench<'_> {
         let mut readers: Vec<JoinHandle<Result<Read, BenchError>>> = Vec::new();
         let runtime = read::runtime_for(load.readers > 1)?;
         for _ in 0..load.readers {
-            // A connection is served by the runtime that has made it.
+            // Connect on the readers' runtime, because a connection is driven by the runtime that created it.
             let begin = cluster.reader(place.regions().len() - 1, stream);
             let reader = tokio::task::block_in_place(|| runtime.block_on(begin))?;
             let reading = read::read(reader, self.spans.warm, started.clone(), published_all.clone());
@@ -282,7 +281,7 @@ impl Bench<'_> {
         Ok(Outcome { mirrored, ..outcome })
     }
 
-    /// Events that the second region could not take are mirrored as soon as it can.
+    /// Builds a backlog while mirroring is paused, then measures how fast the second region catches up.
     async fn catch_up(&self, cluster: &Cluster, events: u64) -> Result<Outcome, BenchError> {
         cluster.create(STREAM).await?;
         cluster.hold()?;
@@ -324,7 +323,7 @@ impl Bench<'_> {
     }
 }
 
-/// What a load came to.
+/// Combines the publish, read and usage statistics of a load.
 pub fn outcome(
     spans: &Spans,
     place: Place,
@@ -357,7 +356,7 @@ pub fn outcome(
     }
 }
 
-/// Why this is no figure of the load it names, if so.
+/// Returns the reason why the offered load differed from the intended one, if it did.
 fn invalid(held: Option<f64>, late_p99: Option<u64>, stolen: f64) -> Option<String> {
     let held = held?;
     if held < LEAST_HELD {

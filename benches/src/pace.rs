@@ -1,7 +1,6 @@
-//! When each event is due, and what is in it so that its reader can tell how late it is.
+//! Schedules events and stamps each value with its due time, so that a reader can compute its latency.
 //!
-//! Times of one row are counted from its own start, by the one monotonic clock of this machine: publisher and reader
-//! are tasks of this process.
+//! Times are relative to the start of the load. Publisher and reader run in this process and share one monotonic clock.
 
 use std::time::{Duration, Instant};
 
@@ -9,48 +8,48 @@ use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-/// Events of one key keep their order; enough keys to use every partition.
+/// Number of distinct keys, enough to use every partition. Events with the same key stay in order.
 const KEYS: u64 = 1000;
-/// Values are cut out of so many bytes, which do not compress.
+/// Size of the pool of incompressible bytes from which values are sliced.
 const POOL_BYTES: usize = 1 << 20;
 
-/// Due times at a fixed rate.
+/// A schedule of due times at a fixed rate.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
     rate: u64,
 }
 
 impl Pace {
-    /// So many a second.
+    /// `rate` is in events per second.
     pub const fn new(rate: u64) -> Self {
         Self { rate }
     }
 
-    /// When event `index` is due, from the start. Computed from the index, so that no error adds up.
+    /// Returns the due time of event `index`, relative to the start. It is computed from the index so that rounding
+    /// errors do not accumulate.
     pub fn due(self, index: u64) -> Duration {
         let nanos = u128::from(index) * 1_000_000_000 / u128::from(self.rate);
         Duration::from_nanos(nanos as u64)
     }
 }
 
-/// A row's clock.
+/// A monotonic clock that counts from the start of a load.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     start: Instant,
 }
 
 impl Clock {
-    /// Starts now.
     pub fn start() -> Self {
         Self { start: Instant::now() }
     }
 
-    /// Since the start.
+    /// Returns the time since the start.
     pub fn now(self) -> Duration {
         self.start.elapsed()
     }
 
-    /// Sleeps the thread until then; comes back at once if it is past.
+    /// Blocks the thread until `due`, or returns immediately if that has passed.
     pub fn sleep_until(self, due: Duration) {
         let wait = due.saturating_sub(self.now());
         if !wait.is_zero() {
@@ -59,20 +58,20 @@ impl Clock {
     }
 }
 
-/// What an event says of itself.
+/// The header at the start of each event value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
-    /// Its number in the row, from 0.
+    /// Position of the event in the load, starting at 0.
     pub index: u64,
-    /// When it was due; in a closed loop, when it was sent.
+    /// The event's due time, or its send time in a closed loop.
     pub due: Duration,
 }
 
 impl Stamp {
-    /// What it takes of a value.
+    /// Encoded size of a stamp.
     pub const BYTES: usize = 16;
 
-    /// Reads it back; none if that is no event of ours.
+    /// Reads the stamp from a value, or returns `None` if the value is too short.
     pub fn of(value: &[u8]) -> Option<Self> {
         let (index, rest) = value.split_first_chunk::<8>()?;
         let (nanos, _) = rest.split_first_chunk::<8>()?;
@@ -83,7 +82,7 @@ impl Stamp {
     }
 }
 
-/// Makes events.
+/// Generates the keys and values of events.
 #[derive(Clone, Debug)]
 pub struct Events {
     pool: Bytes,
@@ -92,7 +91,7 @@ pub struct Events {
 }
 
 impl Events {
-    /// With values of so many bytes; a stamp's at least. The same every time.
+    /// Creates a deterministic generator of values of `size` bytes, and at least [`Stamp::BYTES`].
     pub fn new(size: usize) -> Self {
         let size = size.max(Stamp::BYTES);
         let mut pool = vec![0; POOL_BYTES + size];
@@ -101,19 +100,19 @@ impl Events {
         Self { pool: pool.into(), keys, size }
     }
 
-    /// A value with its stamp.
+    /// Returns a value that starts with `stamp`.
     pub fn value(&self, stamp: Stamp) -> Bytes {
         let mut value = Vec::with_capacity(self.size);
         value.extend_from_slice(&stamp.index.to_le_bytes());
         value.extend_from_slice(&(stamp.due.as_nanos() as u64).to_le_bytes());
         let rest = self.size - Stamp::BYTES;
-        // Another place in the pool for each, at no multiple of anything.
+        // A prime stride gives each event a different, unaligned slice of the pool.
         let at = (stamp.index.wrapping_mul(7919) % POOL_BYTES as u64) as usize;
         value.extend_from_slice(&self.pool[at..at + rest]);
         value.into()
     }
 
-    /// Which key.
+    /// Returns the key of event `index`.
     pub fn key(&self, index: u64) -> Bytes {
         self.keys[(index % KEYS) as usize].clone()
     }

@@ -1,66 +1,66 @@
-//! What is measured: which system does which work where, for how long, and how often. Pure.
+//! Types that describe a benchmark: the system, topology, workload, timings and targets.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Partitions of each stream, where a system has them; what `meridian stream create` gives.
+/// Partitions per stream, in systems that have them. This is the default of `meridian stream create`.
 pub const PARTITIONS: u32 = 4;
-/// Bytes of an event's value unless a row says otherwise.
+/// Default size of an event's value.
 pub const VALUE_BYTES: usize = 1024;
-/// Events without an acknowledgement where one is sent with each call: what NATS's clients allow by default is 4,000, and
-/// 1,024 is where JetStream was fastest on this kind of machine.
+/// Maximum unacknowledged events when each is sent on its own. NATS clients allow 4,000 by default, but JetStream was
+/// fastest with 1,024 on this kind of machine.
 pub const WINDOW: usize = 1024;
 
-/// A bus, in one of its settings.
+/// A system under test and its configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum System {
-    /// This project. Every acknowledged event is on stable storage: there is no other setting.
+    /// Meridian, which always syncs an event before acknowledging it.
     Meridian(Security),
-    /// NATS JetStream. Lazily: it syncs every two minutes, its default.
+    /// NATS JetStream.
     JetStream(Sync),
     /// Apache Kafka with MirrorMaker 2.
     Kafka(Flush, Tuned),
 }
 
-/// Whether Meridian is encrypted, and asks who calls.
+/// Whether Meridian uses TLS and authentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Security {
-    /// Plain text, from anybody: its default on the loopback.
+    /// Plaintext without authentication, the default on loopback.
     Off,
-    /// TLS with clients and between nodes, and an API key with each call, as `meridian dev --secure` has it.
+    /// TLS for client and peer connections, and an API key on each call, as in `meridian dev --secure`.
     On,
 }
 
 /// When JetStream syncs its files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Sync {
-    /// Every two minutes, its default: an acknowledged message may be in memory only.
+    /// Every two minutes (the default), so an acknowledged message may exist only in memory.
     Lazy,
-    /// `sync_interval: always`: with every write.
+    /// On every write (`sync_interval: always`).
     Always,
 }
 
 /// When Kafka syncs its files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Flush {
-    /// As the operating system likes, its default.
+    /// Left to the operating system, which is the default.
     Default,
     /// `log.flush.interval.messages=1`.
     EachMessage,
 }
 
-/// What MirrorMaker and the clients of Kafka are tuned for.
+/// The tuning goal of MirrorMaker and the Kafka clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Tuned {
-    /// Small batches, sent at once.
+    /// Small batches, sent immediately.
     Latency,
-    /// Large ones.
+    /// Large batches.
     Throughput,
 }
 
 impl System {
-    /// Its name in tables and files.
+    /// Returns the name used in tables and records.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Meridian(Security::Off) => "meridian",
@@ -75,37 +75,35 @@ impl System {
     }
 }
 
-/// Where the servers are.
+/// The layout of regions and nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// One region of one node: nothing is mirrored.
+    /// One region with one node, without mirroring.
     Alone,
-    /// One region of three nodes, each event on two of them before it is acknowledged.
+    /// One region with three nodes. An event is acknowledged once two of them have it.
     Trio,
-    /// Two regions of one node each on the loopback; the second mirrors the first.
+    /// Two single-node regions on loopback, where the second mirrors the first.
     Two,
-    /// Two regions in networks of their own, with the project's WAN relay between them.
+    /// Two regions in separate network namespaces, connected by the WAN relay.
     Wan(Line),
 }
 
-/// The line between two regions.
+/// The simulated network link between two regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Line {
-    /// There and back, in milliseconds.
     pub round_trip_ms: u64,
-    /// Packets of a million that vanish, in each direction.
+    /// Packet loss in each direction, in parts per million.
     pub lost_of_million: u32,
 }
 
 impl Line {
-    /// There and back.
     pub const fn round_trip(self) -> Duration {
         Duration::from_millis(self.round_trip_ms)
     }
 }
 
 impl Place {
-    /// Its regions. Events are published in the first, and mirrored to the second if there is one.
+    /// Returns the region names. Events are published in the first and mirrored to the second, if there is one.
     pub const fn regions(self) -> &'static [&'static str] {
         match self {
             Self::Alone | Self::Trio => &["us"],
@@ -113,12 +111,11 @@ impl Place {
         }
     }
 
-    /// Whether there is a second region.
     pub const fn mirrors(self) -> bool {
         self.regions().len() > 1
     }
 
-    /// How long an event is under way at least.
+    /// Returns the minimum network delay between the regions.
     pub fn one_way(self) -> Duration {
         match self {
             Self::Wan(line) => line.round_trip() / 2,
@@ -127,108 +124,101 @@ impl Place {
     }
 }
 
-/// How a client hands events over.
+/// How a client groups events into requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Shape {
-    /// Each event in a message of its own, acknowledged by itself. Meridian: `PublishBatches`, a batch of one event each.
+    /// One individually acknowledged message per event. Meridian uses `PublishBatches` with single-event batches.
     Single,
-    /// Each event in a call of its own. Meridian alone: the unary `Publish`. For the others as `Single`.
+    /// One unary `Publish` call per event. Only Meridian supports this.
     Call,
-    /// As the system's client batches by its defaults (JetStream: its batched ingest).
+    /// The client's default batching. JetStream uses its batched ingest.
     Batched,
-    /// In batches of about so many bytes.
+    /// Batches of about this many bytes.
     Batches(usize),
 }
 
-/// What is done in a row.
+/// The work that a case measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// Publish, and read if anybody reads.
+    /// Publishes events, and reads them if the load has readers.
     Publish(Publish),
-    /// Mirror so many events that were published while the second region could not.
+    /// Mirrors a backlog of this many events.
     CatchUp(u64),
-    /// Start again on a volume of so many bytes after a SIGKILL.
+    /// Restarts after SIGKILL on a volume of this many bytes.
     Recover(u64),
-    /// Read a file of so many bytes once from the beginning to the end: what a recovery is measured by.
+    /// Reads a file of this many bytes sequentially. This is the baseline for recovery.
     ReadFile(u64),
-    /// Copy a file of so many bytes: what a catch-up is measured by.
+    /// Copies a file of this many bytes. This is the baseline for catch-up.
     CopyFile(u64),
-    /// Append blocks of this size to a file of written zeros, each followed by fdatasync: what publishing is measured by.
+    /// Writes blocks of this size over a zero-filled file, with an fdatasync after each. This is the baseline for
+    /// publishing.
     Append(usize),
 }
 
-/// A load.
+/// The parameters of a publish load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Publish {
-    /// How.
     pub shape: Shape,
-    /// Bytes of each value.
     pub size: usize,
-    /// So many events a second whatever happens; none: as fast as acknowledgements allow.
+    /// Events per second in an open loop. `None` sends as fast as acks allow.
     pub pace: Option<u64>,
-    /// The most events without an acknowledgement; none: the client's own bounds.
+    /// Maximum number of unacknowledged events. `None` leaves it to the client's limits.
     pub window: Option<usize>,
-    /// Ends after so many events; none: after the spans.
+    /// Number of events after which to stop. `None` stops when the measured period ends.
     pub most: Option<u64>,
-    /// Consumers that read everything, in the last region.
+    /// Number of consumers in the last region, each of which reads every event.
     pub readers: usize,
-    /// What is there before.
     pub before: Before,
 }
 
-/// What is there before a load begins.
+/// Streams or data created before a load starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Before {
-    /// Nothing.
     Nothing,
-    /// So many other streams, in which nothing happens.
+    /// This many idle streams.
     Streams(u64),
-    /// So many bytes in another stream.
+    /// This many bytes in another stream.
     Bytes(u64),
 }
 
 impl Publish {
-    /// As fast as it goes, without readers.
+    /// Returns a full-speed load without readers.
     pub const fn max(shape: Shape, window: Option<usize>) -> Self {
         Self { shape, size: VALUE_BYTES, pace: None, window, most: None, readers: 0, before: Before::Nothing }
     }
 
-    /// At a fixed rate, each event by itself, with one reader.
+    /// Returns a fixed-rate load of single events with one reader.
     pub const fn paced(rate: u64) -> Self {
         Self { pace: Some(rate), readers: 1, ..Self::max(Shape::Single, None) }
     }
 }
 
-/// One system at one work: a line of a row's table.
+/// One system running one workload, shown as one line of a row's table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Case {
-    /// Its name within the row.
+    /// Name that is unique within the row.
     pub name: String,
-    /// Who.
     pub system: System,
-    /// Where.
     pub place: Place,
-    /// What.
     pub work: Work,
 }
 
-/// Cases that are measured in alternation, and what is to come of it.
+/// A named benchmark: cases that are measured in alternation, and their targets.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Row {
-    /// What `--only` takes.
+    /// The name accepted by `--only`.
     pub name: &'static str,
-    /// In words.
+    /// Description shown in the report.
     pub title: &'static str,
-    /// In the order of each turn.
+    /// The cases, in the order in which each turn runs them.
     pub cases: Vec<Case>,
-    /// What is compared.
     pub figures: Vec<Figure>,
-    /// Whether `make bench` measures it, or `make bench-full` alone.
+    /// Whether `make bench` includes this row. `make bench-full` runs all rows.
     pub quick: bool,
 }
 
 impl Row {
-    /// Keeps these cases alone, and the figures that compare no others.
+    /// Keeps only the selected cases, and the targets that refer only to them.
     pub fn retain(&mut self, is_wanted: impl Fn(&Case) -> bool) {
         self.cases.retain(is_wanted);
         let names: Vec<&str> = self.cases.iter().map(|case| case.name.as_str()).collect();
@@ -238,61 +228,57 @@ impl Row {
     }
 }
 
-/// A figure to reach: ours against theirs.
+/// A performance target for one case, usually relative to another.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Figure {
-    /// What is compared.
     pub measure: Measure,
-    /// The case that is judged.
+    /// Name of the case that is evaluated.
     pub ours: &'static str,
-    /// The case that it is judged by; none: the bound stands by itself.
+    /// Name of the baseline case, or `None` if the bound is absolute.
     pub theirs: Option<&'static str>,
-    /// What it is to be.
     pub bound: Bound,
 }
 
-/// What is compared.
+/// The quantity that a target compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Measure {
-    /// Events a second.
+    /// Events per second.
     Rate,
-    /// Bytes a second.
+    /// Bytes per second.
     Bytes,
-    /// Events for each CPU second of the servers.
+    /// Events per second of server CPU time.
     RatePerCpu,
-    /// CPU of the servers for an event.
+    /// Server CPU time per event.
     Cpu,
-    /// From due to acknowledged.
+    /// Median time from an event's due time to its ack.
     AckP50,
-    /// The same, one of a hundred.
+    /// 99th percentile of the time from an event's due time to its ack.
     AckP99,
-    /// From due to read in the other region.
+    /// Median time from an event's due time until it is read in the other region.
     LagP50,
-    /// The same, one of a hundred.
+    /// 99th percentile of the time from an event's due time until it is read in the other region.
     LagP99,
-    /// The lag's p50 less half of a round trip, in milliseconds.
+    /// Median lag minus the one-way network delay, in milliseconds.
     AboveOneWay,
-    /// The most memory that any node took.
+    /// Highest peak memory of any node.
     Memory,
-    /// How long it took.
+    /// Elapsed time.
     Seconds,
-    /// How much of the disk was read for it.
+    /// Bytes read from disk.
     Read,
 }
 
-/// What a ratio, a value, or a difference is to be.
+/// A limit on a ratio, value or difference.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Bound {
-    /// This or more.
     AtLeast(f64),
-    /// This or less.
     AtMost(f64),
-    /// No more than this above the other case, in the measure's own unit.
+    /// At most this much above the baseline, in the metric's unit.
     Above(f64),
 }
 
 impl Bound {
-    /// What is judged of two cases: the ratio, or the difference. None: there is nothing to divide by.
+    /// Returns the ratio or difference that this bound applies to, or `None` if the divisor is not positive.
     pub fn compare(self, ours: f64, theirs: f64) -> Option<f64> {
         match self {
             Self::Above(_) => Some(ours - theirs),
@@ -300,7 +286,6 @@ impl Bound {
         }
     }
 
-    /// Whether it is so.
     pub fn holds(self, value: f64) -> bool {
         match self {
             Self::AtLeast(bound) => value >= bound,
@@ -309,35 +294,35 @@ impl Bound {
     }
 }
 
-/// For how long.
+/// The durations and repetitions of a run.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Spans {
-    /// Of each load, before anything is counted.
+    /// Unmeasured time at the start of each load.
     pub warm: Duration,
-    /// Of each load, counted.
+    /// Measured time of each load.
     pub counted: Duration,
-    /// Of each of the machine's limits.
+    /// Time spent measuring each machine limit.
     pub limit: Duration,
-    /// How often cases take turns.
+    /// Number of times that each case is run.
     pub turns: usize,
 }
 
 impl Spans {
-    /// What `make bench-full` takes.
+    /// Timings of `make bench-full`.
     pub const FULL: Self = Self {
         warm: Duration::from_secs(3),
         counted: Duration::from_secs(10),
         limit: Duration::from_secs(2),
         turns: 5,
     };
-    /// What `make bench` takes.
+    /// Timings of `make bench`.
     pub const SHORT: Self = Self {
         warm: Duration::from_secs(1),
         counted: Duration::from_secs(4),
         limit: Duration::from_secs(1),
         turns: 3,
     };
-    /// For a look.
+    /// Timings of `--quick`, for a smoke test.
     pub const QUICK: Self = Self {
         warm: Duration::from_millis(500),
         counted: Duration::from_secs(2),

@@ -1,4 +1,4 @@
-//! Reads a row's stream in the last region: when each event came, and that each came once.
+//! Reads the benchmark stream in the last region, recording each event's lag and checking that it arrives exactly once.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -13,22 +13,22 @@ use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::pace::{Clock, Stamp};
 
-/// More than any row publishes.
+/// Upper bound on event indexes, above what any row publishes.
 const MOST_EVENTS: u64 = 1 << 28;
 
-/// What was read.
+/// Timing statistics of a reader.
 #[derive(Debug)]
 pub struct Read {
-    /// From when an event was due to when it was read, without the warm-up.
+    /// Time from an event's due time until it was read, excluding the warm-up.
     pub lag: Latencies,
-    /// When the first one came, on the row's clock.
+    /// Arrival time of the first event, on the load's clock.
     pub first: Duration,
-    /// When the last one came, on the row's clock.
+    /// Arrival time of the last event, on the load's clock.
     pub last: Duration,
 }
 
 impl Read {
-    /// What another reader read as well.
+    /// Adds the statistics of another reader.
     #[must_use]
     pub fn and(mut self, other: &Self) -> Self {
         self.lag.merge(&other.lag);
@@ -38,7 +38,7 @@ impl Read {
     }
 }
 
-/// Which events have come.
+/// The set of event indexes received so far.
 #[derive(Debug, Default)]
 struct Seen {
     came: Vec<bool>,
@@ -61,7 +61,7 @@ impl Seen {
         Ok(())
     }
 
-    /// Whether it is exactly the first `total`.
+    /// Returns whether exactly the events `0..total` were received.
     fn is_all_of(&self, total: u64) -> Result<bool, BenchError> {
         if self.came.len() as u64 > total {
             return Err(BenchError::wrong(format!("more was read than the {total} events published")));
@@ -70,11 +70,11 @@ impl Seen {
     }
 }
 
-/// Where readers run. Many have a runtime of their own, as they would be programs of their own: in the publisher's, its acknowledgements would
-/// queue behind all of them, and that would count as the server's time.
+/// Returns the runtime for readers. Multiple readers get a separate one, like separate applications. Otherwise the
+/// publisher's acks would queue behind them and count as server latency.
 ///
 /// # Errors
-/// There are no threads for it.
+/// Fails if the runtime cannot be created.
 pub fn runtime_for(many: bool) -> Result<Handle, BenchError> {
     static APART: LazyLock<std::io::Result<Runtime>> = LazyLock::new(Runtime::new);
     if !many {
@@ -85,10 +85,10 @@ pub fn runtime_for(many: bool) -> Result<Handle, BenchError> {
     Ok(apart.handle().clone())
 }
 
-/// Reads until all that were published are there. `total` is given when all is published.
+/// Reads until all published events have arrived. `total` is set when publishing has finished.
 ///
 /// # Errors
-/// Something came twice, or came that was not published, or nothing comes any more.
+/// Fails on a duplicate or unknown event, or if no event arrives in time.
 pub async fn read(
     mut reader: Reader,
     warm: Duration,
@@ -107,7 +107,7 @@ pub async fn read(
             return Ok(read);
         }
         tokio::select! {
-            // What is there is taken without a look at anything else.
+            // Prefer available events to checking `total`.
             biased;
             some = timeout(PATIENCE, reader.next()) => match some {
                 Ok(value) => take(&value?, warm, clock, &mut seen, &mut read)?,

@@ -1,5 +1,4 @@
-//! What was measured, as it is kept: one line of JSON for each case of each turn, so that a run that was interrupted goes on
-//! where it was, and runs can be compared.
+//! Stores results as one JSON line per case and turn, so that an interrupted run can resume and runs can be compared.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -11,74 +10,74 @@ use crate::error::{BenchError, io};
 use crate::latency::Quantiles;
 use crate::usage::Usage;
 
-/// One case in one turn.
+/// The result of one case in one turn.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Record {
-    /// Of which code: what git calls it.
+    /// The git commit that was measured.
     pub commit: String,
-    /// When it ended.
+    /// Time at which the case finished.
     pub when: String,
-    /// Its row.
+    /// Name of the row.
     pub row: String,
-    /// Its case in the row.
+    /// Name of the case within the row.
     pub case: String,
-    /// From 1.
+    /// Turn number, starting at 1.
     pub turn: usize,
-    /// How long its load was counted, in seconds.
+    /// Length of the measured period, in seconds.
     pub counted: f64,
-    /// What came of it, or why nothing did.
+    /// The outcome, or the error message if the case failed.
     pub result: Result<Outcome, String>,
 }
 
-/// What a case came to.
+/// The measurements of one case.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// Events, the warm-up included: so many were found in each region in the end.
+    /// Total events, including the warm-up. Each region was verified to have this many.
     pub events: u64,
-    /// Events acknowledged a second, within the counted span.
+    /// Events acknowledged per second during the measured period.
     pub rate: f64,
-    /// Events a second over the whole load, until the second region had all of them.
+    /// Events per second over the whole load, until the second region had all of them.
     pub mirrored: Option<f64>,
-    /// Bytes of values a second.
+    /// Value bytes per second.
     pub bytes: f64,
-    /// From when an event was due (closed loop: handed over) to its acknowledgement.
+    /// Time from an event's due time (its send time in a closed loop) to its ack.
     pub ack: Option<Quantiles>,
-    /// From when it was due to when a reader of the last region had it.
+    /// Time from an event's due time until a reader in the last region received it.
     pub lag: Option<Quantiles>,
-    /// The lag's p50 less half of the round trip, in microseconds.
+    /// Median lag minus the one-way network delay, in microseconds.
     pub above_one_way: Option<u64>,
-    /// How long after the last acknowledgement the readers had everything, in seconds.
+    /// Seconds from the last ack until the readers had received everything.
     pub drained: Option<f64>,
-    /// How late the sender was, in an open loop.
+    /// Delay between due time and send time, in an open loop.
     pub late: Option<Quantiles>,
-    /// The rate at which it sent, as a part of the one it should hold.
+    /// Achieved send rate as a fraction of the target rate.
     pub held: Option<f64>,
-    /// How long the work took, where that is what is measured, in seconds.
+    /// Elapsed seconds, for workloads that are measured by duration.
     pub seconds: Option<f64>,
-    /// What was read of the disk meanwhile, in bytes.
+    /// Bytes read from disk during the case.
     pub read: Option<u64>,
-    /// How long the same load went before until the system became no faster, in seconds.
+    /// Seconds of warm-up until the rate stopped rising.
     #[serde(default)]
     pub warmed: Option<f64>,
-    /// Which way to the disk Meridian's large rounds took.
+    /// The I/O mode that Meridian used for large write rounds.
     #[serde(default)]
     pub way: Option<String>,
-    /// What it took.
+    /// CPU and memory used.
     pub usage: Usage,
-    /// Why this is no figure of the load it names, if so.
+    /// Reason why the offered load differed from the intended one, if it did.
     pub invalid: Option<String>,
-    /// What is to be known besides.
+    /// A caveat to show in the report.
     pub note: Option<String>,
 }
 
 impl Outcome {
-    /// Events a second that the bus sustains: of a mirrored load what the mirror keeps up with, if that is less.
+    /// Returns the sustained events per second: the lower of the ack rate and the mirror rate.
     pub fn sustained(&self) -> f64 {
         self.mirrored.map_or(self.rate, |mirrored| self.rate.min(mirrored))
     }
 }
 
-/// The file that records are kept in.
+/// A JSON Lines file of records.
 #[derive(Debug)]
 pub struct Records {
     path: PathBuf,
@@ -86,10 +85,10 @@ pub struct Records {
 }
 
 impl Records {
-    /// Opens it, or begins it. What a run wrote last may be half a line: it is measured again.
+    /// Opens or creates the file. A truncated last line is discarded, so that its case is measured again.
     ///
     /// # Errors
-    /// It cannot be read, or is no file of records.
+    /// Fails if the file cannot be read or parsed.
     pub fn open(path: &Path) -> Result<Self, BenchError> {
         let mut all = Vec::new();
         if let Ok(file) = File::open(path) {
@@ -111,12 +110,11 @@ impl Records {
         Ok(records)
     }
 
-    /// All of them.
     pub fn all(&self) -> &[Record] {
         &self.all
     }
 
-    /// Whether this was measured, of this code and for so many seconds, whatever came of it.
+    /// Returns whether this turn of a case has a record, successful or not, for the same commit and duration.
     pub fn has(&self, commit: &str, row: &str, case: &str, turn: usize, counted: f64) -> bool {
         self.all.iter().any(|record| {
             (record.commit.as_str(), record.row.as_str(), record.case.as_str(), record.turn, record.counted)
@@ -124,10 +122,10 @@ impl Records {
         })
     }
 
-    /// Keeps one more, at once.
+    /// Appends a record to the file immediately.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if it cannot be written.
     pub fn add(&mut self, record: Record) -> Result<(), BenchError> {
         let mut file =
             OpenOptions::new().append(true).open(&self.path).map_err(io("open the file of records"))?;

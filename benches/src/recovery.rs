@@ -1,4 +1,4 @@
-//! How long a node takes until it is ready again after a SIGKILL, with much stored.
+//! Measures how long a node with a large volume takes to become ready after SIGKILL.
 
 use std::time::Instant;
 
@@ -13,10 +13,10 @@ use crate::usage::{Snapshot, read_of_disk};
 
 const STREAM: &str = "stored";
 
-/// Fills a volume, kills the node, and starts it again.
+/// Fills a volume, kills the node and restarts it.
 ///
 /// # Errors
-/// It does not come back, or not with all that was acknowledged.
+/// Fails if the node does not restart or has lost acknowledged events.
 pub async fn recover(bench: &Bench<'_>, bytes: u64) -> Result<Outcome, BenchError> {
     let dir = bench.dir.to_path_buf();
     let (system, sites) = (System::Meridian(Security::Off), [Site::loopback("us")]);

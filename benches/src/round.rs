@@ -1,4 +1,5 @@
-//! Events that wait for workers: each is to be taken once, and acknowledged. Told by the workers, from whichever thread.
+//! Tracks one round of the queue benchmark, in which every event must be delivered once and acknowledged. Workers
+//! report from any thread.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -9,18 +10,18 @@ use crate::PATIENCE;
 use crate::error::BenchError;
 use crate::pace::Stamp;
 
-/// Workers of a queue, each with a connection of its own.
+/// Number of queue workers, each with its own connection.
 pub const WORKERS: usize = 16;
-/// The most events that a worker takes at a time.
+/// Maximum number of events that a worker receives at a time.
 pub const TAKEN: usize = 100;
-/// How long a worker waits for an event before it looks whether any is left.
+/// Time that a worker waits for events before checking whether the round is over.
 pub const WAIT: Duration = Duration::from_millis(100);
 
-/// So many events, numbered from 0 in their stamps.
+/// Delivery and ack progress for a set of events, whose stamps are numbered from 0.
 #[derive(Debug)]
 pub struct Round {
     begun: Instant,
-    /// By an event's number.
+    /// One flag per event index.
     taken: Vec<AtomicBool>,
     acknowledged: Mutex<Acknowledged>,
 }
@@ -32,17 +33,17 @@ struct Acknowledged {
 }
 
 impl Round {
-    /// Begins now.
+    /// Starts a round of `events` events.
     pub fn of(events: u64) -> Self {
         let begun = Instant::now();
         let taken = (0..events).map(|_| AtomicBool::new(false)).collect();
         Self { begun, taken, acknowledged: Mutex::new(Acknowledged { events: 0, last: begun }) }
     }
 
-    /// A worker has an event.
+    /// Records that a worker received an event.
     ///
     /// # Errors
-    /// It came before, or is none of these.
+    /// Fails if the event is a duplicate or not part of this round.
     pub fn taken(&self, value: &[u8]) -> Result<(), BenchError> {
         let number = Stamp::of(value).and_then(|stamp| usize::try_from(stamp.index).ok());
         let mark = number.and_then(|number| self.taken.get(number));
@@ -53,17 +54,17 @@ impl Round {
         Err(BenchError::wrong(format!("event {number:?} of {events} came twice, or is none of them")))
     }
 
-    /// The system knows of so many more that they are handled.
+    /// Records that the server confirmed `events` more acks.
     pub fn acknowledged(&self, events: usize) {
         let mut acknowledged = self.acknowledged.lock();
         acknowledged.events += events;
         acknowledged.last = Instant::now();
     }
 
-    /// Whether some are not acknowledged yet.
+    /// Returns whether any event is still unacknowledged.
     ///
     /// # Errors
-    /// For a long time none was.
+    /// Fails if no ack has arrived within the timeout.
     pub fn is_on(&self) -> Result<bool, BenchError> {
         let Acknowledged { events, last } = *self.acknowledged.lock();
         let all = self.taken.len();
@@ -74,7 +75,7 @@ impl Round {
         Ok(events < all)
     }
 
-    /// From the beginning to the last acknowledgement.
+    /// Returns the time from the start to the last ack.
     pub fn took(&self) -> Duration {
         self.acknowledged.lock().last - self.begun
     }

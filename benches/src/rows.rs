@@ -1,4 +1,4 @@
-//! Every row of the benchmark, and the figures that it is to reach.
+//! Defines every benchmark row and its targets.
 
 use crate::plan::Bound::{Above, AtLeast, AtMost};
 use crate::plan::Measure::{
@@ -42,7 +42,7 @@ pub fn all() -> Vec<Row> {
     rows
 }
 
-/// The same load with TLS and an API key, right after the one without, and what that may cost.
+/// Inserts a case with TLS and an API key after the plaintext one, with targets for its overhead.
 fn add_secure(row: &mut Row) {
     let Some(plain) = row.cases.iter().position(|case| case.system == MERIDIAN) else { return };
     let (name, place, work) = (SECURE.name(), row.cases[plain].place, row.cases[plain].work);
@@ -50,9 +50,9 @@ fn add_secure(row: &mut Row) {
     let cost = |measure, bound| figure(measure, SECURE.name(), MERIDIAN.name(), bound);
     let is_paced = matches!(work, Work::Publish(load) if load.pace.is_some());
     row.figures.extend(match is_paced {
-        // Its rate is given.
+        // The rate is fixed, so compare latency.
         true => vec![cost(AckP50, Above(0.2)), cost(LagP50, Above(0.2))],
-        // As fast as it goes, an event waits for those before it: its time follows from the rate.
+        // At full speed, latency is queueing time that follows from the rate, so compare the rate.
         false => vec![cost(Rate, AtLeast(0.9))],
     });
 }
@@ -61,7 +61,7 @@ fn case(name: &str, system: System, place: Place, work: Work) -> Case {
     Case { name: name.to_owned(), system, place, work }
 }
 
-/// Each system at the same work, by its own name.
+/// Returns one case per system with the same workload, named after the system.
 fn each(systems: &[System], place: Place, work: Work) -> Vec<Case> {
     systems.iter().map(|system| case(system.name(), *system, place, work)).collect()
 }
@@ -79,7 +79,7 @@ fn mirrored() -> Vec<Row> {
     let single = Work::Publish(Publish::max(Shape::Single, Some(WINDOW)));
     let packed = Work::Publish(Publish::max(Shape::Batches(64 << 10), None));
     let mut batches = each(&[MERIDIAN], Place::Two, batched);
-    // JetStream's clients send each message by itself; its batched ingest is a choice of its own.
+    // JetStream clients send messages individually by default, so batched ingest is a separate case.
     batches.extend(each(&[LAZY], Place::Two, single));
     let ingest = Work::Publish(Publish::max(Shape::Batched, Some(WINDOW)));
     batches.push(case("jetstream-lazy-batched", LAZY, Place::Two, ingest));
@@ -188,7 +188,8 @@ fn alone() -> Vec<Row> {
     ]
 }
 
-/// Kafka does not hold such a rate with one event a request: its client batches what waits, without lingering.
+/// Returns the paced Kafka case. Kafka cannot sustain these rates with one event per request, so its client batches
+/// without lingering.
 fn kafka_paced(place: Place, rate: u64) -> Case {
     let load = Publish { shape: Shape::Batched, ..Publish::paced(rate) };
     case(KAFKA_SOON.name(), KAFKA_SOON, place, Work::Publish(load))
@@ -250,7 +251,7 @@ fn catch_up() -> Vec<Row> {
         name: "catch-up",
         title: "Mirror a backlog of 1,000,000 events of 1 KiB",
         cases: catching_up,
-        // Each byte is read of the one disk and written to it: nobody is quicker than who does only that.
+        // Each byte is read from and written to the same disk, so a file copy is the upper bound.
         figures: vec![
             against(Rate, "jetstream-lazy", AtLeast(4.0)),
             against(Rate, "copying a file", AtLeast(0.0)),
@@ -275,7 +276,7 @@ fn sizes() -> Vec<Row> {
         row("size-100", "Publish events of 100 bytes, one a message, with a live mirror", 100, WINDOW),
         row("size-10k", "Publish events of 10 KiB, one a message, with a live mirror", 10 << 10, WINDOW),
         row("size-64k", "Publish events of 64 KiB, one a message, with a live mirror", 64 << 10, 256),
-        // Key and headers count for the largest event, 1 MiB; and so does what JetStream takes by default.
+        // Leave room for the key and headers within 1 MiB, the maximum event size and JetStream's default limit.
         row(
             "size-1m",
             "Publish events of almost 1 MiB, one a message, with a live mirror",
@@ -330,7 +331,7 @@ fn wan() -> Vec<Row> {
     ]
 }
 
-/// Rates, lines and losses that [`wan`] has no row of its own for.
+/// Covers the combinations of rate, delay and loss for which [`wan`] has no row.
 fn wan_lag() -> Row {
     let mut cases = Vec::new();
     for (round_trip_ms, lost_of_million) in [(80, 0), (80, 1_000), (150, 0), (150, 1_000)] {
@@ -403,7 +404,7 @@ fn recovery() -> Row {
         ],
         figures: vec![
             figure(Seconds, "meridian", "reading it once", AtMost(1.5)),
-            // The index is intact: only what it had not on disk is read again.
+            // The index is intact, so only its unpersisted tail is read again.
             figure(Read, "meridian", "reading it once", AtMost(0.25)),
         ],
         quick: false,

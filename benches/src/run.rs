@@ -1,4 +1,4 @@
-//! A whole run: cases in alternation, each kept as soon as it is measured.
+//! Runs the selected rows, alternating their cases and saving each result as soon as it is measured.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -16,23 +16,21 @@ use crate::results::{self, Page};
 use crate::text;
 use crate::tools::Tools;
 
-/// Written and removed before anything is measured: cold memory of a virtual machine is slow memory.
+/// Bytes written and deleted before measuring, because a virtual machine's untouched memory is slow.
 pub const WARM_UP_BYTES: u64 = 3 << 30;
 
-/// What is to be measured.
+/// The configuration of a benchmark run.
 #[derive(Debug)]
 pub struct Plan {
-    /// Which rows.
     pub rows: Vec<Row>,
-    /// For how long.
     pub spans: Spans,
-    /// Where: a new or empty folder.
+    /// Data directory, which must be new or empty.
     pub dir: PathBuf,
-    /// What was measured before; none: nothing.
+    /// Records file to resume from, or `None` to start afresh.
     pub records: Option<PathBuf>,
 }
 
-/// What was measured.
+/// The results of a completed run.
 #[derive(Debug)]
 pub struct Run {
     rows: Vec<Row>,
@@ -46,10 +44,10 @@ pub struct Run {
 }
 
 impl Plan {
-    /// Measures what was not measured yet.
+    /// Measures every case that has no record yet.
     ///
     /// # Errors
-    /// The machine refuses. What a case failed of is in its record.
+    /// Fails on set-up or I/O errors. The failure of a case is stored in its record instead.
     pub async fn run(self) -> Result<Run, BenchError> {
         let begun = Instant::now();
         let Self { rows, spans, dir, records } = self;
@@ -59,7 +57,7 @@ impl Plan {
         if std::fs::read_dir(&dir).map_err(io("read the folder"))?.next().is_some() {
             return Err(BenchError::wrong(format!("{} is not empty: name a new folder", dir.display())));
         }
-        // Servers are told of files in it, whatever folder they run in.
+        // Servers need absolute paths, because their working directory may differ.
         let dir = dir.canonicalize().map_err(io("find the folder"))?;
         let machine = Machine::ask(&dir);
         let kept = records.unwrap_or_else(|| dir.join("records.jsonl"));
@@ -92,7 +90,7 @@ impl Plan {
         if kept.starts_with(&dir) {
             std::fs::remove_file(&kept).map_err(io("remove the records"))?;
         }
-        // Gone if nothing failed.
+        // The directories are empty, and so can be removed, unless something failed.
         for folder in [dir.join("warm"), dir] {
             let _ = std::fs::remove_dir(folder);
         }
@@ -103,7 +101,7 @@ impl Plan {
 }
 
 impl Run {
-    /// The page.
+    /// Renders the Markdown report.
     pub fn page(&self) -> String {
         self.as_page().render()
     }
@@ -121,10 +119,10 @@ impl Run {
         }
     }
 
-    /// Writes the records and the pictures beside the page.
+    /// Writes the JSON records and the charts next to the report.
     ///
     /// # Errors
-    /// They cannot be written.
+    /// Fails if a file cannot be written.
     pub fn write_beside(&self, page: &Path) -> Result<(), BenchError> {
         let all = json!({ "machine": self.machine, "limits": self.limits, "records": self.records });
         let text = serde_json::to_string_pretty(&all)
@@ -140,7 +138,7 @@ impl Run {
         Ok(())
     }
 
-    /// What failed, in words.
+    /// Returns a message for each failed case.
     pub fn failures(&self) -> Vec<String> {
         let failed = |record: &Record| {
             let error = record.result.as_ref().err()?;
@@ -174,7 +172,7 @@ async fn limits(dir: &Path, spans: Spans) -> Result<Limits, BenchError> {
     tokio::task::spawn_blocking(move || Limits::measure(&dir, spans.limit)).await?
 }
 
-/// A case in one line, while the others are still measured.
+/// Formats a case's result as one line of progress output.
 fn line(result: &Result<Outcome, String>) -> String {
     let outcome = match result {
         Ok(outcome) => outcome,

@@ -1,4 +1,4 @@
-//! The servers' binary: built here with this program's own profile, or named by MERIDIAN_BIN.
+//! Locates the server binary: either `MERIDIAN_BIN`, or a build with this program's profile.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -11,14 +11,12 @@ pub const PROFILE: Profile = if cfg!(debug_assertions) { Profile::Dev } else { P
 /// A cargo profile of this workspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
-    /// Quick to build.
     Dev,
-    /// Quick to run.
     Release,
 }
 
 impl Profile {
-    /// What cargo is told.
+    /// Returns the cargo flag that selects this profile.
     pub const fn flag(self) -> Option<&'static str> {
         match self {
             Self::Dev => None,
@@ -27,17 +25,16 @@ impl Profile {
     }
 }
 
-/// A binary `meridian`.
+/// A `meridian` executable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// Where.
     pub path: PathBuf,
-    /// With which profile it was built, if this program built it.
+    /// The build profile, or `None` if the binary came from `MERIDIAN_BIN`.
     pub profile: Option<Profile>,
 }
 
 impl Server {
-    /// The one that MERIDIAN_BIN names, or builds it.
+    /// Returns the binary that `MERIDIAN_BIN` names, or builds one.
     pub fn find() -> Result<Self, BenchError> {
         if let Some(path) = std::env::var_os("MERIDIAN_BIN") {
             let path = PathBuf::from(path)
@@ -52,7 +49,7 @@ impl Server {
         if !status.success() {
             return Err(BenchError::wrong("cargo could not build `meridian`: see above"));
         }
-        // Cargo puts both into one folder.
+        // Cargo puts both executables in the same directory.
         let own = std::env::current_exe().map_err(io("find this program's own file"))?;
         let path = own.with_file_name("meridian");
         if !path.is_file() {

@@ -1,4 +1,4 @@
-//! Where the servers of one region run, and how they are reached.
+//! The address and network namespace in which a region's servers run.
 
 use std::ffi::OsStr;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,37 +16,37 @@ use crate::plan::Place;
 
 const POLL: Duration = Duration::from_millis(20);
 
-/// A region's place on this machine.
+/// A region's network location on this machine.
 #[derive(Clone, Debug)]
 pub struct Site {
     /// The region's name: us or eu.
     pub region: &'static str,
-    /// What its servers bind and others dial.
+    /// The IP address that the region's servers bind.
     pub address: IpAddr,
-    /// The network namespace that they run in; none: this program's.
+    /// The servers' network namespace, or `None` for that of this process.
     pub namespace: Option<String>,
 }
 
-/// The first port that servers in a namespace of their own get.
+/// The first port assigned to servers in a separate namespace.
 const FIRST_PORT: u16 = 7400;
 static NEXT_PORT: AtomicU16 = AtomicU16::new(FIRST_PORT);
 
 impl Site {
-    /// On the loopback, where all regions share one address and differ in ports.
+    /// Returns a site on loopback, where regions share an address and differ in ports.
     pub const fn loopback(region: &'static str) -> Self {
         Self { region, address: IpAddr::V4(Ipv4Addr::LOCALHOST), namespace: None }
     }
 
-    /// A command that runs at this place, ends with the value that it is spawned into, and writes what it says to a file.
+    /// Builds a command that runs at this site, writes its output to `log` and is killed on drop.
     ///
     /// # Errors
-    /// The file cannot be made.
+    /// Fails if the log cannot be created.
     pub fn command(&self, program: impl AsRef<OsStr>, log: &Path) -> Result<Command, BenchError> {
         let log = std::fs::File::create(log).map_err(io(format!("make the log {}", log.display())))?;
         let mut command = match &self.namespace {
             None => Command::new(program),
             Some(namespace) => {
-                // It becomes the program: the process that is watched is the server itself.
+                // `ip netns exec` execs the program, so the child's PID is the server's.
                 let mut command = Command::new("ip");
                 command.args(["netns", "exec", namespace]).arg(program);
                 command
@@ -60,13 +60,13 @@ impl Site {
         Ok(command)
     }
 
-    /// A port of this place that nobody listened on a moment ago.
+    /// Returns a port that was free at this site a moment ago.
     ///
     /// # Errors
-    /// What binding it says.
+    /// Fails if binding fails.
     pub fn free_port(&self) -> Result<u16, BenchError> {
         if self.namespace.is_some() {
-            // Nobody else is there.
+            // No other process uses ports in the namespace.
             return Ok(NEXT_PORT.fetch_add(1, Ordering::Relaxed));
         }
         let listener = std::net::TcpListener::bind((self.address, 0)).map_err(io("find a free port"))?;
@@ -74,15 +74,15 @@ impl Site {
     }
 }
 
-/// The sites of a place on the loopback.
+/// Returns a loopback site for each region of `topology`.
 pub fn loopback(place: Place) -> Vec<Site> {
     place.regions().iter().map(|region| Site::loopback(region)).collect()
 }
 
-/// Waits until somebody listens there, or the process has ended.
+/// Waits until `address` accepts connections.
 ///
 /// # Errors
-/// Not in time; what the process said is in the error.
+/// Fails with the server's log if it exits or the wait times out.
 pub async fn until_listening(
     address: (IpAddr, u16),
     server: &mut Child,

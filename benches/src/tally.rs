@@ -1,4 +1,4 @@
-//! What a load came to, gathered while its acknowledgements come in, from whichever thread.
+//! Collects the statistics of a publish load as its acks arrive from any thread.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -11,29 +11,29 @@ use crate::latency::Latencies;
 use crate::pace::Clock;
 use crate::plan::Spans;
 
-/// What a load came to.
+/// The statistics of a publish load.
 #[derive(Debug)]
 pub struct Published {
-    /// Acknowledged, the warm-up included.
+    /// Number of acknowledged events, including the warm-up.
     pub total: u64,
-    /// Acknowledged within the counted span.
+    /// Number of events acknowledged during the measured period.
     pub counted: u64,
-    /// From when an event was due to its acknowledgement, without the warm-up.
+    /// Time from an event's due time to its ack, excluding the warm-up.
     pub ack: Latencies,
-    /// When the last acknowledgement came, on the row's clock.
+    /// Time of the last ack, on the load's clock.
     pub last_ack: Duration,
-    /// From when an event was due to when it was sent, in an open loop.
+    /// Delay between due time and send time, in an open loop.
     pub late: Latencies,
-    /// When the last event was sent, on the row's clock.
+    /// Time at which the last event was sent, on the load's clock.
     pub last_sent: Duration,
 }
 
-/// Where publishers report. One for each run of a load.
+/// Receives the acks and failures of one load, and limits its unacknowledged events.
 #[derive(Debug)]
 pub struct Tally {
     clock: OnceLock<Clock>,
     spans: Spans,
-    /// Places for events without an acknowledgement; none: the client's own bounds hold.
+    /// One permit per unacknowledged event. `None` leaves the limit to the client.
     window: Option<Semaphore>,
     inner: Mutex<Inner>,
 }
@@ -45,23 +45,23 @@ struct Inner {
 }
 
 impl Tally {
-    /// With room for so many events without an acknowledgement.
+    /// Creates a tracker that allows up to `window` unacknowledged events.
     pub fn new(spans: Spans, window: Option<usize>) -> Self {
         let inner = Mutex::new(Inner { published: Published::new(), failed: None });
         Self { clock: OnceLock::new(), spans, window: window.map(Semaphore::new), inner }
     }
 
-    /// The row's clock. It begins when it is first asked for, which is once everybody is connected.
+    /// Returns the load's clock. It starts on first use, after all clients have connected.
     pub fn clock(&self) -> Clock {
         *self.clock.get_or_init(Clock::start)
     }
 
-    /// An event is durable, as far as its bus promises; `due` as it was handed over.
+    /// Records the ack of the event that was sent with `due`.
     pub fn acked(&self, due: Duration) {
         self.acked_at(due, self.clock().now());
     }
 
-    /// The same, at a time that was taken before.
+    /// Records an ack that arrived at time `at`.
     pub fn acked_at(&self, due: Duration, at: Duration) {
         self.inner.lock().published.add(&self.spans, due, at);
         if let Some(window) = &self.window {
@@ -69,7 +69,7 @@ impl Tally {
         }
     }
 
-    /// An event was not taken: the run is no figure.
+    /// Records a failed event, which fails the whole load.
     pub fn failed(&self, error: BenchError) {
         self.inner.lock().failed.get_or_insert(error);
         if let Some(window) = &self.window {
@@ -77,7 +77,7 @@ impl Tally {
         }
     }
 
-    /// Waits for a place for one more event. At once if places are not counted, or something failed.
+    /// Waits for a free slot in the window. Returns immediately if there is no window or the load has failed.
     pub async fn room(&self) {
         if let Some(window) = &self.window
             && let Ok(permit) = window.acquire().await
@@ -86,20 +86,19 @@ impl Tally {
         }
     }
 
-    /// Whether something failed.
     pub fn has_failed(&self) -> bool {
         self.inner.lock().failed.is_some()
     }
 
-    /// How many were acknowledged so far.
+    /// Returns the number of events acknowledged so far.
     pub fn total(&self) -> u64 {
         self.inner.lock().published.total
     }
 
-    /// What it came to, with what the sender knows.
+    /// Returns the final statistics, combined with the sender's timings.
     ///
     /// # Errors
-    /// The first failure.
+    /// Returns the first recorded failure.
     pub fn end(&self, late: Latencies, last_sent: Duration) -> Result<Published, BenchError> {
         let mut inner = self.inner.lock();
         if let Some(error) = inner.failed.take() {
@@ -149,7 +148,8 @@ mod tests {
     #[test]
     fn the_warm_up_is_published_and_not_counted() {
         let tally = tally(None);
-        // Within the warm-up; due in it and acknowledged after it; counted; due in time and acknowledged too late.
+        // In order: entirely in the warm-up; due in the warm-up and acked after it; measured; acked after the measured
+        // period.
         for (due, acked) in [(0, 50), (90, 110), (110, 150), (190, 230)] {
             tally.acked_at(ms(due), ms(acked));
         }

@@ -1,8 +1,8 @@
-//! Numbers and tables as they stand in the results. Pure.
+//! Formats numbers and Markdown tables for the reports.
 
 use crate::latency::Quantiles;
 
-/// `12,345`.
+/// Formats a number with thousands separators, as in `12,345`.
 pub fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -15,7 +15,7 @@ pub fn count(number: u64) -> String {
     text
 }
 
-/// Microseconds as milliseconds, to three digits.
+/// Formats microseconds as milliseconds, with about three significant digits.
 pub fn ms(micros: u64) -> String {
     let ms = micros as f64 / 1000.0;
     match micros {
@@ -25,25 +25,25 @@ pub fn ms(micros: u64) -> String {
     }
 }
 
-/// `p50 / p99 / max`.
+/// Formats latencies as `p50 / p99 / max` in milliseconds.
 pub fn quantiles(times: &Quantiles) -> String {
     format!("{} / {} / {}", ms(times.p50), ms(times.p99), ms(times.max))
 }
 
-/// Bytes (or bytes a second) as MiB.
+/// Formats bytes (or bytes per second) as MiB.
 pub fn mib(bytes: f64) -> String {
     let mib = bytes / f64::from(1 << 20);
     if mib < 10.0 { format!("{mib:.1}") } else { count(mib.round() as u64) }
 }
 
-/// A table in Markdown. Every row has a cell for every head.
+/// A Markdown table. Every row must have one cell per column.
 pub struct Table {
     text: String,
     columns: usize,
 }
 
 impl Table {
-    /// With its heads. The first column is aligned left, the others right.
+    /// Creates a table. The first column is left-aligned and the others are right-aligned.
     pub fn new(heads: &[&str]) -> Self {
         let mut table = Self { text: String::new(), columns: heads.len() };
         table.row(heads.iter().map(|head| (*head).to_owned()).collect());
@@ -54,7 +54,6 @@ impl Table {
         table
     }
 
-    /// One more row.
     pub fn row(&mut self, cells: Vec<String>) {
         assert_eq!(cells.len(), self.columns, "a row has a cell for each column");
         self.text.push('|');
@@ -66,7 +65,7 @@ impl Table {
         self.text.push('\n');
     }
 
-    /// As text, with an empty line after it.
+    /// Returns the table's text, followed by a blank line.
     pub fn end(mut self) -> String {
         self.text.push('\n');
         self.text

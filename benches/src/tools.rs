@@ -1,4 +1,4 @@
-//! The binaries that are measured: ours, built here, and the peers', each fetched by its own script.
+//! Locates the binaries under test. Meridian is built here; JetStream and Kafka are fetched by their scripts.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -7,7 +7,7 @@ use crate::error::{BenchError, io};
 use crate::plan::System;
 use crate::server::{Profile, Server};
 
-/// Where they are.
+/// Paths of the binaries under test.
 #[derive(Clone, Debug)]
 pub struct Tools {
     server: Server,
@@ -16,10 +16,10 @@ pub struct Tools {
 }
 
 impl Tools {
-    /// Fetches what these systems need.
+    /// Builds or fetches the binaries that `systems` need.
     ///
     /// # Errors
-    /// Something cannot be built or fetched.
+    /// Fails if a build or fetch fails.
     pub fn fetch(systems: &[System]) -> Result<Self, BenchError> {
         let wanted = |is: fn(&System) -> bool, name: &str| {
             let fetch = || run(&folder().join("peers").join(name).join("fetch.sh"));
@@ -32,40 +32,40 @@ impl Tools {
         })
     }
 
-    /// The binary `meridian`.
+    /// Returns the path of the `meridian` binary.
     pub fn meridian(&self) -> &Path {
         &self.server.path
     }
 
-    /// With which profile that was built, if it was built here.
+    /// Returns the profile of the `meridian` binary, if it was built here.
     pub fn profile(&self) -> Option<Profile> {
         self.server.profile
     }
 
-    /// The binary `nats-server`.
+    /// Returns the path of `nats-server`.
     ///
     /// # Errors
-    /// Nothing needed it.
+    /// Fails if it was not fetched.
     pub fn jetstream(&self) -> Result<&Path, BenchError> {
         self.jetstream.as_deref().ok_or_else(|| BenchError::wrong("JetStream was not fetched"))
     }
 
-    /// Kafka's jars.
+    /// Returns the directory of Kafka's jars.
     ///
     /// # Errors
-    /// Nothing needed them.
+    /// Fails if they were not fetched.
     pub fn kafka(&self) -> Result<&Path, BenchError> {
         self.kafka.as_deref().ok_or_else(|| BenchError::wrong("Kafka was not fetched"))
     }
 }
 
-/// The folder of this program's source, wherever it is called from.
+/// Returns this crate's source directory, regardless of the working directory.
 pub fn folder() -> PathBuf {
-    // Cargo tells a program that it runs where the program's crate is.
+    // Cargo sets this variable for the programs that it runs.
     std::env::var_os("CARGO_MANIFEST_DIR").map_or_else(|| "benches".into(), PathBuf::from)
 }
 
-/// Runs a script; what it says last is where its peer is.
+/// Runs a fetch script, whose last line of output is the path of what it fetched.
 fn run(script: &Path) -> Result<PathBuf, BenchError> {
     eprintln!("fetching by {}", script.display());
     let output = Command::new(script)

@@ -1,4 +1,4 @@
-//! What processes used, out of /proc. Flows in: its text. Flows out: seconds and bytes.
+//! Reads the CPU, memory and disk usage of processes from /proc.
 
 use std::time::{Duration, Instant};
 
@@ -6,19 +6,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{BenchError, io};
 
-/// Linux tells user space hundredths of a second, whatever its own clock.
+/// Linux reports CPU time in hundredths of a second, regardless of the kernel's tick rate.
 const TICKS_A_SECOND: f64 = 100.0;
 
-/// A process that is watched.
+/// A server process whose resource usage is measured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watched {
     /// The node's name.
     pub name: String,
-    /// Its process.
     pub pid: u32,
 }
 
-/// What was used since boot, at one moment.
+/// Cumulative CPU counters at one point in time.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     at: Instant,
@@ -27,30 +26,30 @@ pub struct Snapshot {
     nodes: Vec<(String, u64)>,
 }
 
-/// What was used between two moments.
+/// Resource usage between two snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Usage {
     /// CPU seconds of each node, user and system.
     pub nodes: Vec<(String, f64)>,
-    /// The highest that each node's memory was since [`forget_peaks`], in bytes.
+    /// Peak resident memory of each node since [`reset_peak_rss`], in bytes.
     pub peak_rss: Vec<u64>,
-    /// CPU seconds of this program: publisher and reader.
+    /// CPU seconds of this process, which runs the publisher and readers.
     pub own: f64,
-    /// Cores that everything else kept busy, the kernel's own threads included.
+    /// Average cores used by all other processes, including kernel threads.
     pub others: f64,
-    /// Cores that the host took away.
+    /// Average cores stolen by the hypervisor.
     pub stolen: f64,
-    /// From one moment to the other.
+    /// Time between the two snapshots.
     pub took: Duration,
 }
 
 impl Usage {
-    /// CPU seconds of all nodes.
+    /// Returns the total CPU seconds of all nodes.
     pub fn servers(&self) -> f64 {
         self.nodes.iter().map(|(_, seconds)| seconds).sum()
     }
 
-    /// The most that any node took, in bytes.
+    /// Returns the highest peak memory of any node, in bytes.
     pub fn most_memory(&self) -> u64 {
         self.peak_rss.iter().copied().max().unwrap_or(0)
     }
@@ -63,7 +62,7 @@ struct Machine {
 }
 
 impl Snapshot {
-    /// Now.
+    /// Reads the current counters.
     pub fn take(nodes: &[Watched]) -> Result<Self, BenchError> {
         let ticks = |pid: &str| process_ticks(&read(&format!("/proc/{pid}/stat"))?);
         Ok(Self {
@@ -77,17 +76,17 @@ impl Snapshot {
         })
     }
 
-    /// Before processes were started that are running now.
+    /// Takes a snapshot with the nodes' counters at zero, so that usage counts from their start.
     ///
     /// # Errors
-    /// /proc cannot be read.
+    /// Fails if /proc cannot be read.
     pub fn before_start(nodes: &[Watched]) -> Result<Self, BenchError> {
         let now = Self::take(nodes)?;
         let nodes = now.nodes.iter().map(|(name, _)| (name.clone(), 0)).collect();
         Ok(Self { nodes, ..now })
     }
 
-    /// What was used since then.
+    /// Returns the usage since this snapshot.
     pub fn usage(&self, nodes: &[Watched]) -> Result<Usage, BenchError> {
         let now = Self::take(nodes)?;
         let peak = |node: &Watched| peak_rss(&read(&format!("/proc/{}/status", node.pid))?);
@@ -118,10 +117,10 @@ impl Snapshot {
     }
 }
 
-/// Lets the highest memory count from now on: what it was while the system warmed up is another load's.
+/// Resets the nodes' peak memory, so that the warm-up is not included.
 ///
 /// # Errors
-/// /proc cannot be written.
+/// Fails if /proc cannot be written.
 pub fn forget_peaks(nodes: &[Watched]) -> Result<(), BenchError> {
     nodes.iter().try_for_each(|node| {
         let path = format!("/proc/{}/clear_refs", node.pid);
@@ -129,26 +128,26 @@ pub fn forget_peaks(nodes: &[Watched]) -> Result<(), BenchError> {
     })
 }
 
-/// The memory that a process takes now, in bytes.
+/// Returns a process's current resident memory.
 ///
 /// # Errors
-/// /proc cannot be read.
+/// Fails if /proc cannot be read.
 pub fn resident(pid: u32) -> Result<u64, BenchError> {
     memory(&read(&format!("/proc/{pid}/status"))?, "VmRSS")
 }
 
-/// What a process has read of the disk since it began, in bytes; what was in the page cache does not count.
+/// Returns the bytes that a process has read from disk, excluding page cache hits.
 ///
 /// # Errors
-/// /proc cannot be read.
+/// Fails if /proc cannot be read.
 pub fn read_of_disk(pid: u32) -> Result<u64, BenchError> {
     disk_bytes(pid, "read_bytes: ")
 }
 
-/// What a process has written to the disk since it began, in bytes.
+/// Returns the bytes that a process has written to disk.
 ///
 /// # Errors
-/// /proc cannot be read.
+/// Fails if /proc cannot be read.
 pub fn written_to_disk(pid: u32) -> Result<u64, BenchError> {
     disk_bytes(pid, "write_bytes: ")
 }
@@ -163,7 +162,7 @@ fn read(path: &str) -> Result<String, BenchError> {
     std::fs::read_to_string(path).map_err(io(format!("read {path}; did a node end?")))
 }
 
-/// User and system time; the process's name, in parentheses, may hold anything.
+/// Parses user plus system ticks from /proc/PID/stat. The process name in parentheses may contain any character.
 fn process_ticks(stat: &str) -> Result<u64, BenchError> {
     let fields = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().collect::<Vec<_>>());
     // Fields 14 and 15 of the whole line; the third is the first after the name.
@@ -176,7 +175,7 @@ fn machine_ticks(stat: &str) -> Result<Machine, BenchError> {
     let line = stat.lines().find_map(|line| line.strip_prefix("cpu "));
     let fields: Vec<u64> =
         line.into_iter().flat_map(str::split_whitespace).filter_map(|field| field.parse().ok()).collect();
-    // user nice system idle iowait irq softirq steal; guests' time is in user's.
+    // The fields are user, nice, system, idle, iowait, irq, softirq and steal. Guest time is included in user.
     match fields[..] {
         [user, nice, system, _, _, irq, softirq, stolen, ..] => {
             Ok(Machine { busy: user + nice + system + irq + softirq, stolen })

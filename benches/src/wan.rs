@@ -1,5 +1,5 @@
-//! Two regions in networks of their own, with the project's WAN relay between them: the same packets, later and fewer, for
-//! whichever system. Clients are beside their region, and do not cross the WAN.
+//! Connects two regions in separate network namespaces through the WAN relay, which applies the same delay and loss to
+//! every system. Client traffic does not cross the WAN.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,32 +14,31 @@ use crate::plan::{Line, Place};
 use crate::site::Site;
 
 const SEED: u64 = 7;
-/// One node in each of two regions.
 const NODES: [u8; 2] = [1, 1];
 const MILLION: f64 = 1_000_000.0;
 
-/// The networks. Dropped, they go.
+/// The simulated network, which is removed on drop.
 #[derive(Debug)]
 pub struct Wan {
-    /// The regions.
+    /// One site per region.
     pub sites: Vec<Site>,
-    // In this order: the relay's devices are in the namespaces.
+    // Drop order matters: the relay's devices live in the namespaces.
     _relay: Relay,
     _spaces: Namespaces,
     _alone: Alone,
 }
 
 impl Wan {
-    /// Makes them.
+    /// Creates the namespaces and starts the relay.
     ///
     /// # Errors
-    /// The machine has no namespaces or no TUN devices for us.
+    /// Fails if namespaces or TUN devices are unavailable.
     pub fn make(line: Line) -> Result<Self, BenchError> {
         let alone = Alone::wait().map_err(wrong)?;
         let spaces = Namespaces::make(&alone, &NODES).map_err(wrong)?;
         let profile = Profile {
             loss: f64::from(line.lost_of_million) / MILLION,
-            // No shorter queue than the line is long: loss is what the row says, and nothing else.
+            // The queue must exceed the link delay, so that the configured loss is the only loss.
             queue: Duration::from_secs(2),
             ..Profile::with_delay(line.round_trip() / 2)
         };
@@ -54,10 +53,10 @@ impl Wan {
         Ok(Self { sites, _relay: relay, _spaces: spaces, _alone: alone })
     }
 
-    /// Runs something to its end where clients are.
+    /// Runs `work` to completion in the clients' namespace.
     ///
     /// # Errors
-    /// No thread can go there; or what it says itself.
+    /// Fails if a thread cannot enter the namespace or `work` fails.
     pub fn run<T: Send, F: Future<Output = Result<T, BenchError>>>(
         &self,
         work: impl FnOnce() -> F + Send,
@@ -69,7 +68,7 @@ impl Wan {
                     .enable_all()
                     .on_thread_start(|| {
                         if let Err(trouble) = enter_for_good(net::Place::Clients) {
-                            // Its sockets would be on the machine's own network: nothing may be tried there.
+                            // Abort, because this thread's sockets would otherwise use the host's network.
                             eprintln!("a client's thread cannot enter its namespace: {trouble}");
                             std::process::abort();
                         }

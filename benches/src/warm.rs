@@ -1,18 +1,18 @@
-//! Warming up: JVMs compile what runs often, caches and files fill. A load is counted once the system under it has stopped
-//! becoming faster. Pure.
+//! Detects the end of a warm-up. JIT compilation and caches make a system faster at first, so measurement starts once
+//! its rate stops rising.
 
 use std::time::Duration;
 
-/// How long each load of the warm-up is.
+/// Duration of each warm-up load.
 pub const EACH: Duration = Duration::from_secs(4);
-/// A rate that is not this much above the best so far is no faster.
+/// Factor by which a rate must exceed the best so far to count as faster.
 const FASTER: f64 = 1.03;
-/// So many loads in a row that are no faster: it stands still.
+/// The warm-up ends after this many consecutive loads without a speed-up.
 const STILL: usize = 3;
-/// A system that still becomes faster after so many loads is measured as it is then.
+/// The warm-up ends after this many loads, even if the rate is still rising.
 const MOST: usize = 25;
 
-/// Watches the rates of one load after the other.
+/// Tracks the rates of successive warm-up loads.
 #[derive(Debug, Default)]
 pub struct WarmUp {
     best: f64,
@@ -21,7 +21,7 @@ pub struct WarmUp {
 }
 
 impl WarmUp {
-    /// Takes the rate of one more load. Whether the rate stands still, or long enough was waited for that.
+    /// Records the rate of one more load and returns whether the warm-up is over.
     pub fn is_over(&mut self, rate: f64) -> bool {
         self.loads += 1;
         if rate > self.best * FASTER {

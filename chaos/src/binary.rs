@@ -1,23 +1,23 @@
-//! Where the binary is: the one that `MERIDIAN_BIN` names, else the one of this checkout, built if it is not.
+//! Locates the `meridian` binary: `MERIDIAN_BIN` if set, otherwise this checkout's, built on demand.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// The binary `meridian`.
+/// Returns the path of the `meridian` binary.
 ///
 /// # Panics
-/// It cannot be built.
+/// The build fails.
 pub fn meridian() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| std::env::var_os("MERIDIAN_BIN").map_or_else(build, PathBuf::from))
 }
 
-/// Cargo builds a package's binary for that package's tests alone; here it is asked for, in the profile of this test.
+/// Builds the binary in this test's profile. Cargo builds a binary automatically only for its own package's tests.
 fn build() -> PathBuf {
-    let test = std::env::current_exe().expect("a test knows its file");
+    let test = std::env::current_exe().expect("the test executable has a path");
     // TARGET/PROFILE/deps/NAME-HASH
-    let folder = test.ancestors().nth(2).expect("a test lies in the build folder").to_owned();
+    let folder = test.ancestors().nth(2).expect("the test executable is in the target directory").to_owned();
     let profile = folder.file_name().and_then(|name| name.to_str()).unwrap_or("debug");
     let profile = if profile == "debug" { "dev" } else { profile };
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());

@@ -1,4 +1,4 @@
-//! A command that runs beside the test, and what it came to.
+//! Runs commands in the background and captures their output.
 
 use std::io::{Read, Write as _};
 use std::process::{Child, ChildStderr, ChildStdout, Command, ExitStatus, Stdio};
@@ -7,45 +7,43 @@ use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 
-/// How a command ended.
+/// The exit code and output of a finished command.
 #[derive(Clone, Debug)]
 pub struct Ended {
-    /// The command, for messages.
+    /// The command line, for failure messages.
     pub what: String,
-    /// Its exit code; none if a signal ended it.
+    /// Exit code, or `None` if a signal ended the process.
     pub code: Option<i32>,
-    /// What it printed.
     pub stdout: Vec<u8>,
-    /// What it said besides.
     pub stderr: String,
 }
 
 impl Ended {
-    /// Itself, if it did what it was asked.
+    /// Asserts that the command succeeded.
     ///
     /// # Panics
-    /// It did not.
+    /// The exit code is not 0.
     #[must_use]
     pub fn ok(self) -> Self {
         assert_eq!(self.code, Some(0), "{} failed:\n{}", self.what, self.stderr);
         self
     }
 
-    /// What it printed, as JSON.
+    /// Parses stdout as JSON.
     ///
     /// # Panics
-    /// It is no JSON of that form.
+    /// The output is not JSON of type `T`.
     pub fn json<T: DeserializeOwned>(&self) -> T {
         serde_json::from_slice(&self.stdout).unwrap_or_else(|error| {
             let text = String::from_utf8_lossy(&self.stdout);
-            panic!("{} printed what is not expected: {error}\n{text}\n{}", self.what, self.stderr)
+            panic!("{} printed unexpected output: {error}\n{text}\n{}", self.what, self.stderr)
         })
     }
 
-    /// Itself, if it failed and said all of this on stderr.
+    /// Asserts that the command failed and that stderr contains all of `parts`.
     ///
     /// # Panics
-    /// It did not.
+    /// The command did not fail, or a part is missing.
     #[must_use]
     pub fn failed_saying(self, parts: &[&str]) -> Self {
         assert!(self.code.is_some_and(|code| code != 0), "{} should fail: {:?}", self.what, self.code);
@@ -56,7 +54,7 @@ impl Ended {
     }
 }
 
-/// A command under way. Dropped before its end, it is killed.
+/// A running command. It is killed on drop.
 #[derive(Debug)]
 pub struct Background {
     what: String,
@@ -66,43 +64,41 @@ pub struct Background {
 }
 
 impl Background {
-    /// Starts it.
+    /// Starts a command and captures its output.
     ///
     /// # Panics
-    /// It cannot be started.
+    /// The process cannot be spawned.
     pub fn start(command: Command) -> Self {
         let (mut this, stdout) = Self::start_reading(command);
         this.stdout = Some(collect(stdout));
         this
     }
 
-    /// Starts it, and gives what it prints to the caller, who must read to the end.
+    /// Starts a command and returns its stdout, which the caller must read to the end.
     ///
     /// # Panics
-    /// It cannot be started.
+    /// The process cannot be spawned.
     pub fn start_reading(mut command: Command) -> (Self, ChildStdout) {
         let what = describe(&command);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap_or_else(|error| panic!("{what} cannot start: {error}"));
-        let stdout: ChildStdout = child.stdout.take().expect("it was asked for");
-        let stderr: ChildStderr = child.stderr.take().expect("it was asked for");
+        let mut child = command.spawn().unwrap_or_else(|error| panic!("cannot start {what}: {error}"));
+        let stdout: ChildStdout = child.stdout.take().expect("stdout is piped");
+        let stderr: ChildStderr = child.stderr.take().expect("stderr is piped");
         (Self { what, child, stdout: None, stderr: Some(collect(stderr)) }, stdout)
     }
 
-    /// Its process.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Whether it has ended.
     pub fn has_ended(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(Some(_)))
     }
 
-    /// Waits for its end.
+    /// Waits for the command to exit.
     ///
     /// # Panics
-    /// It does not end in time; it is killed then.
+    /// The timeout expires. The process is killed first.
     pub fn finish(mut self, within: Duration) -> Ended {
         let until = Instant::now() + within;
         let status: ExitStatus = loop {
@@ -112,7 +108,7 @@ impl Background {
                 other => {
                     let _ = self.child.kill();
                     let said = self.stderr.take().map(text).unwrap_or_default();
-                    panic!("{} did not end within {within:?} ({other:?}):\n{said}", self.what);
+                    panic!("{} did not exit within {within:?} ({other:?}):\n{said}", self.what);
                 }
             }
         };

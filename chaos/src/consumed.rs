@@ -1,4 +1,4 @@
-//! What `meridian consume --with-metadata` prints.
+//! Runs `meridian consume --with-metadata` and parses its output.
 
 use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
@@ -7,40 +7,36 @@ use serde::Deserialize;
 
 use crate::{Background, World};
 
-/// An event.
+/// An event as printed by `meridian consume`.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub struct Row {
-    /// Its partition.
     pub partition: u32,
-    /// Its origin's name.
+    /// Name of the origin region.
     pub origin: String,
-    /// Its origin's incarnation, where that is not the first.
+    /// Incarnation of the origin, or `None` for the first.
     pub incarnation: Option<u16>,
-    /// Its offset.
     pub offset: u64,
-    /// Its hybrid logical time, as text.
+    /// Hybrid logical clock time, as text.
     pub hlc: String,
-    /// Its producer's time.
+    /// Timestamp set by the producer.
     pub timestamp: u64,
-    /// Its key.
     pub key: Option<String>,
-    /// What it says.
     pub value: String,
 }
 
-/// Reads a stream in a region from the start until it is caught up. A gap is no [`Row`], and so a failure.
+/// Reads a stream in a region from the start until caught up.
 ///
 /// # Panics
-/// The command fails, or prints anything but events.
+/// The command fails or prints anything other than events, such as a gap.
 pub fn consume(world: &World, region: &str, stream: &str, within: Duration, take: impl FnMut(Row)) {
     next_rows(world, region, stream, &["--from", "start", "--until-caught-up"], within, take);
 }
 
-/// Reads a stream in a region with other options.
+/// Like [`consume`], but with the given command-line options.
 ///
 /// # Panics
-/// As [`consume`].
+/// See [`consume`].
 pub fn next_rows(
     world: &World,
     region: &str,
@@ -53,7 +49,7 @@ pub fn next_rows(
     arguments.extend(options);
     let (running, stdout) = Background::start_reading(world.command(&arguments));
     for line in BufReader::with_capacity(1 << 20, stdout).lines() {
-        let line = line.expect("a pipe from a child can be read");
+        let line = line.expect("the child's stdout is readable");
         take(serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error} in {line}")));
     }
     let _ = running.finish(within).ok();

@@ -1,5 +1,4 @@
-//! One request to an admin listener: a line out, a status and a text back. No HTTP library is needed for that, as HTTP/1.0 knows no
-//! answers in chunks.
+//! A minimal HTTP client for admin listeners. It uses HTTP/1.0, which has no chunked responses and so needs no library.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
@@ -7,18 +6,18 @@ use std::time::Duration;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 
-/// `GET path`: the status and the body.
+/// Sends `GET path` and returns the status and body.
 ///
 /// # Errors
-/// Nobody listens, or what answers does not speak HTTP.
+/// The connection fails, or the response is not HTTP.
 pub fn get(base: &str, path: &str) -> io::Result<(u16, String)> {
     ask("GET", base, path, ANSWER_WITHIN)
 }
 
-/// `POST path`, without a body. It may take its time.
+/// Sends `POST path` without a body, with a longer timeout than [`get`].
 ///
 /// # Errors
-/// As [`get`].
+/// See [`get`].
 pub fn post(base: &str, path: &str) -> io::Result<(u16, String)> {
     ask("POST", base, path, 3 * ANSWER_WITHIN)
 }

@@ -1,10 +1,9 @@
-//! Worlds of real processes to break: the harness of the tests in this crate.
+//! A test harness that runs clusters of real processes and injects faults into them.
 //!
-//! Flows in: which regions, how far apart. Flows out: nodes that run as processes of their own, signals to them, the
-//! command line's answers, typed. Must never send a signal to a process that it did not start, leave one behind, or
-//! reach into a node other than through what a user has: files, signals, ports, the binary.
+//! It starts nodes, sends them signals and parses command-line output. It signals only processes that it started,
+//! leaves none behind, and accesses nodes only as a user can: through files, signals, ports and the binary.
 //!
-//! It panics where something cannot be done: its callers are tests, and a panic keeps the world's folder.
+//! Failures panic, because the callers are tests. A panic preserves the cluster's directory.
 
 mod binary;
 mod command;

@@ -1,4 +1,4 @@
-//! Publishing beside a test, and where each event was acknowledged, and when.
+//! Publishes events in the background and records the position and time of each acknowledgement.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,24 +12,21 @@ use tokio::task::JoinHandle;
 
 use crate::{World, consume};
 
-/// How long a publisher, or a call, goes on without any answer. Longer than anything here may take: a test says what was
-/// lost, not how slow the machine is.
+/// Time for which a publisher or call waits without a response. Generous, so that tests detect data loss rather than a
+/// slow machine.
 const PATIENCE: Duration = Duration::from_secs(90);
 const TICK: Duration = Duration::from_millis(10);
 
-/// An event that was acknowledged: where and when.
+/// An acknowledged event.
 pub struct Acked {
-    /// What it says.
     pub value: String,
-    /// Its partition.
     pub partition: u32,
-    /// Its offset there.
     pub offset: u64,
-    /// When the answer came.
+    /// Time at which the acknowledgement arrived.
     pub at: Instant,
 }
 
-/// A publisher that runs until its events end, or it is told to stop.
+/// A background publisher that runs until it is stopped or runs out of events.
 pub struct Load {
     stop: Arc<AtomicBool>,
     answered: watch::Receiver<Option<Instant>>,
@@ -37,7 +34,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Begins to publish in a region, through whichever of its nodes, so many events a second.
+    /// Starts publishing `rate` events per second through any node of `region`.
     pub fn start(
         runtime: &Runtime,
         world: &World,
@@ -53,12 +50,12 @@ impl Load {
             let options = ClientOptions { retry_for: PATIENCE, ..ClientOptions::default() };
             let client = Client::connect(endpoints, options).expect("endpoints");
             let options = PublisherOptions {
-                // Small batches: many of them are under way when a node dies.
+                // Use small batches, so that many are in flight when a node dies.
                 batch_bytes: 4096,
                 progress_timeout: PATIENCE,
                 ..PublisherOptions::default()
             };
-            let publisher = client.publisher(&stream, options).await.expect("the stream is known");
+            let publisher = client.publisher(&stream, options).await.expect("the stream exists");
             let (sent, mut deliveries) = mpsc::unbounded_channel();
             let counting = tokio::spawn(async move {
                 let mut acked = Vec::new();
@@ -66,7 +63,8 @@ impl Load {
                     let delivery: meridian_sdk::Delivery = delivery;
                     let begun: Instant = begun;
                     let ack = delivery.await.expect("every event is acknowledged");
-                    // Set after the fact: each partition is answered by itself, and these are taken in order.
+                    // Compute the time from the latency: partitions are acknowledged independently, but deliveries are
+                    // awaited in order.
                     let at = begun + ack.latency;
                     acked.push(Acked { value, partition: ack.lane.partition.0, offset: ack.offset.0, at });
                     answer.send_replace(Some(begun));
@@ -81,56 +79,56 @@ impl Load {
                 while count < begun.elapsed().as_secs_f64() * f64::from(rate) {
                     let Some((value, event)) = events.next() else { break 'all };
                     let now = Instant::now();
-                    let delivery = publisher.send(event).await.expect("the publisher goes on");
-                    sent.send((now, value, delivery)).expect("they are counted");
+                    let delivery = publisher.send(event).await.expect("the publisher accepts the event");
+                    sent.send((now, value, delivery)).expect("the collector task is running");
                     count += 1.0;
                 }
             }
-            publisher.flush().await.expect("everything is acknowledged in the end");
+            publisher.flush().await.expect("the flush succeeds");
             drop(sent);
             counting.await.expect("every event is acknowledged")
         });
         Self { stop, answered, task }
     }
 
-    /// Whether all was published, or went wrong.
+    /// Returns whether the publisher has finished or failed.
     pub fn is_finished(&self) -> bool {
         self.task.is_finished()
     }
 
-    /// Waits until an event is acknowledged that was sent after this call; gives how long that took.
+    /// Waits for the acknowledgement of an event sent after this call, and returns how long that took.
     ///
     /// # Panics
-    /// None is.
+    /// No such event is acknowledged in time.
     pub fn next_answer(&mut self, runtime: &Runtime) -> Duration {
         let asked = Instant::now();
         let answered = self.answered.wait_for(|sent| sent.is_some_and(|sent| sent > asked));
         runtime.block_on(async {
-            let answered = tokio::time::timeout(PATIENCE, answered).await.expect("an answer, in the end");
-            answered.expect("the publisher goes on");
+            let answered = tokio::time::timeout(PATIENCE, answered).await.expect("an acknowledgement arrives in time");
+            answered.expect("the publisher is running");
         });
         asked.elapsed()
     }
 
-    /// Every event that was sent, in order.
+    /// Stops publishing and returns every event sent, in order.
     ///
     /// # Panics
-    /// One of them was not acknowledged.
+    /// An event was not acknowledged.
     pub fn finish(self, runtime: &Runtime) -> Vec<Acked> {
         self.stop.store(true, Ordering::Relaxed);
-        runtime.block_on(self.task).expect("the publisher acknowledges everything")
+        runtime.block_on(self.task).expect("every event is acknowledged")
     }
 
-    /// The same, once its events have ended.
+    /// Waits until all events are published and returns them in order.
     ///
     /// # Panics
-    /// One of them was not acknowledged.
+    /// An event was not acknowledged.
     pub fn finish_all(self, runtime: &Runtime) -> Vec<Acked> {
-        runtime.block_on(self.task).expect("the publisher acknowledges everything")
+        runtime.block_on(self.task).expect("every event is acknowledged")
     }
 }
 
-/// Events without an end, each with its number as its value, and few keys.
+/// Returns an endless sequence of numbered events, spread over 64 keys.
 pub fn numbers() -> impl Iterator<Item = (String, Event)> + Send {
     (0..).map(|number: u64| {
         let value = format!(r#"{{"number":{number}}}"#);
@@ -138,7 +136,7 @@ pub fn numbers() -> impl Iterator<Item = (String, Event)> + Send {
     })
 }
 
-/// The longest time in which no event of a partition was acknowledged, between its first and its last.
+/// Returns the longest interval between consecutive acknowledgements in any partition.
 pub fn longest_silence(acked: &[Acked]) -> Duration {
     let mut partitions: BTreeMap<u32, Vec<Instant>> = BTreeMap::new();
     for event in acked {
@@ -151,10 +149,11 @@ pub fn longest_silence(acked: &[Acked]) -> Duration {
     longest.max().unwrap_or_default()
 }
 
-/// A region holds exactly what was acknowledged there, in its order, each at its offset, none twice.
+/// Asserts that a region holds exactly the events acknowledged there, each once, in order and at its acknowledged
+/// offset.
 ///
 /// # Panics
-/// It does not.
+/// The stored events differ.
 pub fn holds_exactly(world: &World, region: &str, stream: &str, acked: &[Acked]) {
     let mut lanes: BTreeMap<u32, Vec<&str>> = BTreeMap::new();
     for event in acked {

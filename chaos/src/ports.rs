@@ -1,4 +1,4 @@
-//! Ports for nodes that a test moves.
+//! Allocates free ports for test nodes.
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 
@@ -6,10 +6,10 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 const FIRST: u16 = 16_000;
 const COUNT: u16 = 14_000;
 
-/// Free TCP ports, reserved until this process exits.
+/// Returns free TCP ports, reserved until this process exits.
 ///
 /// # Panics
-/// There are too few.
+/// Too few ports are free.
 #[must_use]
 pub fn free_ports(count: usize) -> Vec<u16> {
     let start = rand::random_range(0..COUNT);

@@ -1,4 +1,4 @@
-//! What `meridian shard list --json` and `meridian node list --json` print, as far as tests look at it.
+//! Parses the fields of `meridian shard list --json` and `meridian node list --json` that tests use.
 
 use std::process::Command;
 use std::time::Duration;
@@ -11,72 +11,71 @@ use crate::{Background, World, meridian, until};
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
 const REPLICATED_WITHIN: Duration = Duration::from_secs(120);
 
-/// A shard, as a node of the region that holds it knows it.
+/// A shard as listed by a node of the region that hosts it.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 pub struct ShardRow {
-    /// The region that writes it.
+    /// Region that writes the shard.
     pub origin: String,
-    /// Its number.
     pub number: u32,
-    /// The region that holds it.
+    /// Region that hosts these replicas.
     pub region: String,
-    /// The node that leads it.
+    /// ID of the leader node, if any.
     pub leader: Option<u32>,
-    /// In which epoch.
+    /// Current leader epoch.
     pub epoch: u32,
-    /// The nodes that have replicas.
+    /// IDs of the nodes with a replica.
     pub members: Vec<u32>,
-    /// The node that is to get one.
+    /// Node that is catching up to become a member.
     pub learner: Option<u32>,
-    /// How often its members changed.
+    /// Version of the replica set, incremented on each change.
     pub version: u32,
-    /// Whether they are changing.
+    /// Whether a membership change is in progress.
     pub changing: bool,
 }
 
 impl ShardRow {
-    /// Whether a node has, or shall have, a part in it.
+    /// Returns whether `node` is a member or the learner.
     pub fn uses(&self, node: u32) -> bool {
         self.members.contains(&node) || self.learner == Some(node)
     }
 
-    /// As the command line names it.
+    /// Returns the shard's name on the command line, such as `us/3`.
     pub fn name(&self) -> String {
         format!("{}/{}", self.origin, self.number)
     }
 }
 
-/// A node of the cluster.
+/// A row of `meridian node list`.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 pub struct NodeRow {
-    /// Its number.
+    /// Node ID.
     pub node: u32,
-    /// Its region.
     pub region: String,
-    /// Whether its region hears it.
+    /// Whether the node's region receives its heartbeats.
     pub live: Option<bool>,
-    /// Whether it is being emptied.
+    /// Whether replicas are being moved off the node.
     pub draining: Option<bool>,
-    /// Whether it has come.
+    /// Whether the node has joined its region.
     pub joined: Option<bool>,
-    /// What clients dial.
+    /// Address for client connections.
     pub endpoint: String,
 }
 
 impl World {
-    /// `meridian shard list` of a region: its own shards and its copies of others'.
+    /// Lists a region's own shards and its mirrors of other regions' shards.
     pub fn shards(&self, region: &str) -> Vec<ShardRow> {
         self.listed("shard", region)
     }
 
-    /// `meridian node list` of a region.
+    /// Lists a region's nodes.
     pub fn nodes_listed(&self, region: &str) -> Vec<NodeRow> {
         let mut rows: Vec<NodeRow> = self.listed("node", region);
         rows.retain(|row| row.region == region);
         rows
     }
 
-    /// Asks those nodes of a region that can answer: a listing is how a test looks, not what it tests.
+    /// Runs a list command against running nodes only, because tests use listings to observe and not to exercise
+    /// failover.
     fn listed<T: DeserializeOwned>(&self, what: &str, region: &str) -> T {
         let nodes = self.nodes_of(region);
         let running = nodes.iter().filter(|node| self.runs(node));
@@ -86,10 +85,10 @@ impl World {
         Background::start(command).finish(SETTLED_WITHIN).ok().json()
     }
 
-    /// The shards of a region, once all are led by nodes that live and none changes.
+    /// Waits until every shard of a region has a live leader and no membership change, and returns the shards.
     ///
     /// # Panics
-    /// Not in time.
+    /// The shards do not settle in time.
     pub fn settled_shards(&self, region: &str) -> Vec<ShardRow> {
         until(&format!("the shards of {region} are settled"), SETTLED_WITHIN, || {
             let rows = self.shards(region);
@@ -98,17 +97,17 @@ impl World {
             let odd = rows.iter().find(|row| row.changing || !row.leader.is_some_and(lives));
             match odd {
                 Some(row) => Err(format!("{row:?}")),
-                // Twice the same: whoever was asked first may have been the last to hear.
+                // Require two equal listings, because the first node queried may have been out of date.
                 None if self.shards(region) == rows => Ok(rows),
                 None => Err("they differ from one look to the next".to_owned()),
             }
         })
     }
 
-    /// Has each shard of a region on so many nodes.
+    /// Sets a region's replication factor and waits until every shard has that many replicas.
     ///
     /// # Panics
-    /// It does not come to that in time.
+    /// The change does not complete in time.
     pub fn set_replication(&self, region: &str, replicas: usize) {
         let _ = self.cli(&["region", "set-replication", &replicas.to_string(), "--region", region]).ok();
         until(&format!("the shards of {region} have {replicas} replicas"), REPLICATED_WITHIN, || {

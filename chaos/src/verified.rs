@@ -1,66 +1,63 @@
-//! What `meridian verify --json` prints, as far as tests look at it.
+//! Parses the fields of `meridian verify --json` that tests use.
 
 use serde::Deserialize;
 
-/// The whole report.
+/// The output of `meridian verify`.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Report {
-    /// Every copy is whole and the same.
+    /// Whether all regions hold complete, identical data.
     pub agree: bool,
-    /// Events that all regions hold.
+    /// Number of events that all regions hold.
     pub events: u64,
-    /// Whether each region answered.
+    /// Response status of each region.
     pub regions: Vec<RegionReport>,
-    /// By partition and origin.
+    /// Result for each partition and origin.
     pub lanes: Vec<LaneReport>,
 }
 
-/// A region as a whole.
+/// The response status of one region.
 #[derive(Clone, Debug, Deserialize)]
 pub struct RegionReport {
-    /// Its name.
     pub region: String,
     /// `answered`, `unreachable` or `refused`.
     pub status: String,
-    /// What it said, unless it answered.
+    /// Error message, or empty if the region responded.
     #[serde(default)]
     pub error: String,
 }
 
-/// A lane.
+/// The verification result of one lane.
 #[derive(Clone, Debug, Deserialize)]
 pub struct LaneReport {
-    /// Its partition.
     pub partition: u32,
-    /// Its origin's name.
+    /// Name of the origin region.
     pub origin: String,
-    /// Whether its copies are the same.
+    /// Whether the lane is identical in all regions.
     pub agree: bool,
-    /// By region.
+    /// State of the lane in each region.
     pub copies: Vec<CopyReport>,
 }
 
-/// A copy of a lane.
+/// The state of a lane in one region.
 #[derive(Clone, Debug, Deserialize)]
 pub struct CopyReport {
-    /// Whose.
     pub region: String,
-    /// Its first offset.
+    /// First stored offset.
     pub start: Option<u64>,
-    /// Its next offset.
+    /// Offset after the last stored event.
     pub end: Option<u64>,
-    /// Over the range that all hold.
+    /// Digest of the range that all regions hold.
     pub digest: Option<String>,
     /// `ok`, `behind`, `differs`, `damaged`, `unreachable` or `refused`.
     pub status: String,
-    /// Where it differs.
+    /// First offset at which the data differs.
     pub differs_at: Option<u64>,
-    /// Where it is damaged.
+    /// First offset at which the data is damaged.
     pub damaged_at: Option<u64>,
 }
 
 impl Report {
-    /// Copies that no waiting makes good, each in words.
+    /// Describes each lane that differs or is damaged in some region, which waiting will not fix.
     pub fn broken(&self) -> Vec<String> {
         let copies = self.lanes.iter().flat_map(|lane| lane.copies.iter().map(move |copy| (lane, copy)));
         copies
@@ -69,13 +66,13 @@ impl Report {
             .collect()
     }
 
-    /// A copy.
+    /// Returns the state of a lane in one region.
     ///
     /// # Panics
-    /// There is none.
+    /// The report has no such entry.
     pub fn copy(&self, partition: u32, origin: &str, region: &str) -> &CopyReport {
         let lane = self.lanes.iter().find(|lane| lane.partition == partition && lane.origin == origin);
         lane.and_then(|lane| lane.copies.iter().find(|copy| copy.region == region))
-            .unwrap_or_else(|| panic!("no copy of partition {partition} of {origin} in {region}: {self:#?}"))
+            .unwrap_or_else(|| panic!("no entry for partition {partition} of {origin} in {region}: {self:#?}"))
     }
 }

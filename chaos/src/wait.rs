@@ -1,20 +1,20 @@
-//! Waiting for something, but not for ever.
+//! Polls a condition with a timeout.
 
 use std::time::{Duration, Instant};
 
 const LOOK_EVERY: Duration = Duration::from_millis(25);
 
-/// Looks again and again until there is an answer.
+/// Calls `poll` until it succeeds, and returns its value.
 ///
 /// # Panics
-/// There is none in time; the panic says what was seen last.
+/// The timeout expires. The message includes the last error.
 #[track_caller]
 pub fn until<T>(what: &str, within: Duration, mut look: impl FnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + within;
     loop {
         match look() {
             Ok(answer) => return answer,
-            Err(last) if Instant::now() >= deadline => panic!("{what}: not within {within:?}; last: {last}"),
+            Err(last) if Instant::now() >= deadline => panic!("{what}: timed out after {within:?}; last: {last}"),
             Err(_) => std::thread::sleep(LOOK_EVERY),
         }
     }

@@ -1,4 +1,4 @@
-//! A world of nodes, each a process, started by `meridian dev --processes` and broken by hand.
+//! A test cluster of node processes, started with `meridian dev --processes`, and the faults that tests inject into it.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -14,25 +14,25 @@ use tempfile::TempDir;
 
 use crate::{Background, Ended, Report, free_ports, get, meridian, say, signals, until};
 
-/// How long a world, or a node, may take until it is ready.
+/// Time allowed for a cluster or node to become ready.
 const READY_WITHIN: Duration = Duration::from_secs(60);
-/// How long a signal may take until the process is gone.
+/// Time allowed for a process to stop after a signal.
 const GONE_WITHIN: Duration = Duration::from_secs(20);
-/// How long a command may take, unless said.
+/// Default timeout for a command.
 const COMMAND_WITHIN: Duration = Duration::from_secs(90);
 const LOG_TAIL_LINES: usize = 12;
 
 /// Limits `cargo test`, which runs tests as threads, to one cluster at a time. Under nextest, test groups set the limit.
 static ONE_WORLD: Mutex<()> = Mutex::new(());
 
-/// What a world is like.
+/// The configuration of a test cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup<'a> {
-    /// Its regions.
+    /// Region names.
     pub regions: &'a [&'a str],
-    /// Round trips, as `--wan` takes them.
+    /// Round-trip times between regions, in the format of `--wan`.
     pub wan: &'a str,
-    /// Changes every node's `node.toml` before the test begins.
+    /// Edits every node's `node.toml` before the test starts.
     pub settings: Option<fn(&mut toml::Table)>,
 }
 
@@ -42,9 +42,9 @@ impl Default for Setup<'_> {
     }
 }
 
-/// A running world. Where a region has one node, the node goes by the region's name; else by its own, as in `us-1`.
+/// A running cluster. A region's only node is named after the region. Otherwise nodes have names such as `us-1`.
 ///
-/// Dropped, it ends every process that it started, and removes its folder unless the test failed.
+/// Dropping the cluster stops every process that it started, and removes its directory unless the test failed.
 #[derive(Debug)]
 pub struct World {
     folder: TempDir,
@@ -64,9 +64,9 @@ struct Node {
     endpoint: String,
     admin: String,
     folder: PathBuf,
-    /// Of the running process; none while it is down.
+    /// PID of the running process, or `None` while the node is down.
     pid: Option<u32>,
-    /// Set if the test started it.
+    /// The process handle, if the test started the process itself.
     child: Option<Child>,
 }
 
@@ -92,23 +92,23 @@ struct ClusterNode {
 }
 
 impl World {
-    /// Starts a world and waits until all of it is ready.
+    /// Starts a cluster with one node per region and waits until it is ready.
     ///
     /// # Panics
-    /// It does not start.
+    /// The cluster does not start.
     pub fn start(setup: Setup<'_>) -> Self {
         Self::start_with(setup, 1)
     }
 
-    /// The same, with so many nodes in each region.
+    /// Starts a cluster with `nodes` nodes per region and waits until it is ready.
     ///
     /// # Panics
-    /// It does not start.
+    /// The cluster does not start.
     pub fn start_with(setup: Setup<'_>, nodes: u32) -> Self {
         Self::start_with_environment(setup, nodes, Vec::new())
     }
 
-    /// Like [`World::start_with`], with these environment variables for every node, including nodes added later.
+    /// Like [`TestCluster::start_with`], with these environment variables for every node, including nodes added later.
     ///
     /// # Panics
     /// The cluster does not start.
@@ -138,15 +138,15 @@ impl World {
         world
     }
 
-    /// Starts a world that others wrote, on ports that are free here. `unpack` puts it into an empty folder.
+    /// Starts a cluster from existing data, on free ports. `unpack` writes the data into an empty directory.
     ///
     /// # Panics
-    /// It does not start.
+    /// The cluster does not start.
     pub fn open(unpack: impl FnOnce(&Path)) -> Self {
         let folder = new_folder();
         unpack(folder.path());
-        // It tells of the last run, and is there again once this one is ready.
-        std::fs::remove_file(folder.path().join("cluster.json")).expect("a world that ran has one");
+        // The file describes the previous run. It reappears when this run is ready.
+        std::fs::remove_file(folder.path().join("cluster.json")).expect("the data includes cluster.json");
         move_ports(folder.path());
         Self::run(folder, &[], Vec::new())
     }
@@ -154,26 +154,26 @@ impl World {
     fn run(folder: TempDir, options: &[&str], environment: Vec<(&'static str, PathBuf)>) -> Self {
         let one = ONE_WORLD.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let binary = meridian();
-        let log = File::create(folder.path().join("dev.log")).expect("a file in it");
+        let log = File::create(folder.path().join("dev.log")).expect("dev.log can be created");
         let mut dev = Command::new(binary)
             .envs(environment.clone())
             .args(["dev", "--processes"])
             .args(options)
             .arg("--data")
             .arg(folder.path())
-            // Its stdin ends when this process does, whatever ended it.
+            // The process exits when its stdin closes, which happens however the test process ends.
             .arg("--until-stdin-ends")
             .stdin(Stdio::piped())
-            .stdout(log.try_clone().expect("a file can be shared"))
+            .stdout(log.try_clone().expect("the log handle can be cloned"))
             .stderr(log)
             .process_group(0)
             .spawn()
-            .unwrap_or_else(|error| panic!("{} cannot start: {error}", binary.display()));
+            .unwrap_or_else(|error| panic!("cannot start {}: {error}", binary.display()));
         let path = folder.path().join("cluster.json");
         let deadline = Instant::now() + READY_WITHIN;
         let file: ClusterFile = loop {
             if let Ok(text) = std::fs::read(&path) {
-                break serde_json::from_slice(&text).expect("cluster.json is written whole or not at all");
+                break serde_json::from_slice(&text).expect("cluster.json is written atomically");
             }
             let ended = dev.try_wait().ok().flatten();
             if ended.is_some() || Instant::now() > deadline {
@@ -181,7 +181,7 @@ impl World {
                 let _ = dev.wait();
                 let said = std::fs::read_to_string(folder.path().join("dev.log")).unwrap_or_default();
                 let kept = folder.keep();
-                panic!("the world in {} did not start ({ended:?}):\n{said}", kept.display());
+                panic!("the cluster in {} did not start ({ended:?}):\n{said}", kept.display());
             }
             std::thread::sleep(Duration::from_millis(20));
         };
@@ -206,16 +206,16 @@ impl World {
         }
     }
 
-    /// A node that is to be added to a region: its folder and its configuration, neither formatted nor started. Its name.
+    /// Creates the directory and configuration of a new node, without formatting or starting it. Returns its name.
     ///
     /// # Panics
-    /// They cannot be written.
+    /// The files cannot be written.
     pub fn prepare_node(&mut self, region: &str) -> String {
-        let like = self.nodes_of(region).into_iter().next().expect("a region has a node");
+        let like = self.nodes_of(region).into_iter().next().expect("the region has a node");
         let id = self.nodes.values().map(|node| node.id).max().unwrap_or(0) + 1;
         let name = format!("{region}-{id}");
         let folder = self.folder.path().join(&name);
-        std::fs::create_dir(&folder).expect("a new folder");
+        std::fs::create_dir(&folder).expect("the node directory can be created");
         edit_config(&self.config(&like), &folder.join("node.toml"), |table| {
             let own = table["node"].as_table_mut().expect("a section");
             own.insert("id".to_owned(), i64::from(id).into());
@@ -234,13 +234,13 @@ impl World {
         name
     }
 
-    /// Gives an added node, which is down, other ports.
+    /// Assigns new ports to an added node, which must be stopped.
     ///
     /// # Panics
-    /// There are none, or its configuration cannot be written.
+    /// No ports are free, or the configuration cannot be written.
     pub fn move_node(&mut self, name: &str) {
         let addresses: Vec<String> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let [client, peer, admin] = addresses.try_into().expect("three were asked for");
+        let [client, peer, admin] = addresses.try_into().expect("three ports were allocated");
         let url = |address: &str| format!("http://{address}");
         self.edit_config(name, |table| {
             let own = table["node"].as_table_mut().expect("a section");
@@ -255,82 +255,80 @@ impl World {
         (node.endpoint, node.admin) = (url(&client), url(&admin));
     }
 
-    /// `meridian COMMAND --config` of a node.
+    /// Runs `meridian COMMAND --config` with a node's configuration.
     pub fn with_config(&self, command: &[&str], node: &str) -> Ended {
         let mut process = Command::new(meridian());
         process.args(command).arg("--config").arg(self.config(node));
         Background::start(process).finish(COMMAND_WITHIN)
     }
 
-    /// The regions' names, in order.
+    /// Returns the region names in order.
     pub fn regions(&self) -> Vec<String> {
         self.order.clone()
     }
 
-    /// The nodes' names.
     pub fn names(&self) -> Vec<String> {
         self.nodes.keys().cloned().collect()
     }
 
-    /// The names of a region's nodes.
+    /// Returns the names of a region's nodes.
     pub fn nodes_of(&self, region: &str) -> Vec<String> {
         let nodes = self.nodes.iter().filter(|(_, node)| node.region == region);
         nodes.map(|(name, _)| name.clone()).collect()
     }
 
-    /// What clients of a region dial, a node each.
+    /// Returns the client endpoint of each node in a region.
     pub fn endpoints(&self, region: &str) -> Vec<String> {
         self.nodes_of(region).iter().map(|node| self.endpoint(node).to_owned()).collect()
     }
 
-    /// The number that a node goes by in the cluster.
+    /// Returns a node's ID.
     pub fn id_of(&self, node: &str) -> u32 {
         self.node(node).id
     }
 
-    /// The name of the node with this number.
+    /// Returns the name of the node with this ID.
     ///
     /// # Panics
-    /// There is none.
+    /// There is no such node.
     pub fn name_of(&self, id: u32) -> String {
         let named = self.nodes.iter().find(|(_, node)| node.id == id);
         named.map(|(name, _)| name.clone()).unwrap_or_else(|| panic!("there is no node {id}"))
     }
 
-    /// What clients of a region dial.
+    /// Returns a node's client endpoint.
     pub fn endpoint(&self, region: &str) -> &str {
         &self.node(region).endpoint
     }
 
-    /// What operators of a region's node dial.
+    /// Returns the URL of a node's admin listener.
     pub fn admin(&self, region: &str) -> &str {
         &self.node(region).admin
     }
 
-    /// A region's running process.
+    /// Returns the PID of a node's process.
     ///
     /// # Panics
-    /// It is down.
+    /// The node is down.
     pub fn pid(&self, region: &str) -> u32 {
         self.node(region).pid.unwrap_or_else(|| panic!("{region} is down"))
     }
 
-    /// Whether a node's process is there and does not stand still.
+    /// Returns whether a node's process is started and not paused.
     pub fn runs(&self, node: &str) -> bool {
         self.node(node).pid.is_some_and(|pid| !signals::stands_still(pid))
     }
 
-    /// A node's folder.
     pub fn node_folder(&self, region: &str) -> &Path {
         &self.node(region).folder
     }
 
-    /// A node's configuration.
+    /// Returns the path of a node's `node.toml`.
     pub fn config(&self, region: &str) -> PathBuf {
         self.node(region).folder.join("node.toml")
     }
 
-    /// A file of the test's own, beside the nodes' folders.
+    /// Returns a path in the cluster's directory for the test's own files.
     pub fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
@@ -343,32 +341,32 @@ impl World {
         self.nodes.get_mut(region).unwrap_or_else(|| panic!("there is no node {region}"))
     }
 
-    /// SIGKILL, as a power cut would; returns once the process is gone.
+    /// Sends SIGKILL and waits until the process is gone.
     pub fn kill9(&mut self, region: &str) {
         self.signal(region, Signal::SIGKILL);
         self.wait_gone(region);
     }
 
-    /// SIGTERM; returns once the process has drained and is gone.
+    /// Sends SIGTERM and waits until the process has drained and exited.
     pub fn terminate(&mut self, region: &str) {
         self.signal(region, Signal::SIGTERM);
         self.wait_gone(region);
     }
 
-    /// SIGSTOP; returns once the process stands still.
+    /// Sends SIGSTOP and waits until all threads have stopped.
     ///
     /// # Panics
-    /// It is down, or goes on.
+    /// The node is down, or does not stop in time.
     pub fn pause(&self, region: &str) {
         self.signal(region, Signal::SIGSTOP);
-        // A thread that is inside of a write finishes that first.
+        // A thread that is in a write finishes the write before it stops.
         let pid = self.pid(region);
         until(&format!("{region} stands still"), GONE_WITHIN, || {
             if signals::stands_still(pid) { Ok(()) } else { Err(format!("a thread of {pid} goes on")) }
         });
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     pub fn resume(&self, region: &str) {
         self.signal(region, Signal::SIGCONT);
     }
@@ -379,7 +377,7 @@ impl World {
         }
     }
 
-    /// Whether a node that this test started has ended by itself.
+    /// Returns whether a node started by this test has exited on its own.
     pub fn has_ended(&mut self, node: &str) -> bool {
         let node = self.node_mut(node);
         let ended = node.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(Some(_))));
@@ -389,10 +387,10 @@ impl World {
         ended
     }
 
-    /// Waits until a region's process is gone.
+    /// Waits until a node's process has exited.
     ///
     /// # Panics
-    /// It stays.
+    /// The process does not exit in time.
     pub fn wait_gone(&mut self, region: &str) {
         let node = self.node_mut(region);
         let Some(pid) = node.pid else { return };
@@ -406,26 +404,26 @@ impl World {
         (node.pid, node.child) = (None, None);
     }
 
-    /// Starts a region's node again, on the same ports and data; returns at once.
+    /// Starts a node with its existing ports and data, without waiting for readiness.
     ///
     /// # Panics
-    /// It runs already, or cannot be started.
+    /// The node is already running, or cannot be spawned.
     pub fn launch(&mut self, region: &str) {
         let config = self.config(region);
         let environment = self.environments.get(region).unwrap_or(&self.environment).clone();
         let node = self.node_mut(region);
         assert!(node.pid.is_none(), "{region} runs already");
         let log = OpenOptions::new().create(true).append(true).open(node.folder.join("log"));
-        let log = log.expect("a node's log can be written");
+        let log = log.expect("the node's log can be opened");
         let child = Command::new(meridian())
             .envs(environment)
             .arg("serve")
             .arg("--config")
             .arg(config)
-            // Its stdin ends when this process does, whatever ended it.
+            // The process exits when its stdin closes, which happens however the test process ends.
             .arg("--until-stdin-ends")
             .stdin(Stdio::piped())
-            .stdout(log.try_clone().expect("a file can be shared"))
+            .stdout(log.try_clone().expect("the log handle can be cloned"))
             .stderr(log)
             .process_group(0)
             .spawn()
@@ -433,21 +431,21 @@ impl World {
         (node.pid, node.child) = (Some(child.id()), Some(child));
     }
 
-    /// Starts a region's node again and waits until it is ready.
+    /// Starts a stopped node and waits until it is ready.
     pub fn start_again(&mut self, region: &str) {
         self.launch(region);
         self.wait_ready(region);
     }
 
-    /// Whether a region's node says that it is ready.
+    /// Returns whether a node's `/readyz` reports success.
     pub fn is_ready(&self, region: &str) -> bool {
         matches!(get(self.admin(region), "/readyz"), Ok((200, _)))
     }
 
-    /// Waits until a region's node is ready.
+    /// Waits until a node is ready.
     ///
     /// # Panics
-    /// It is not in time, or it ends.
+    /// The node exits, or is not ready in time.
     pub fn wait_ready(&mut self, region: &str) {
         let deadline = Instant::now() + READY_WITHIN;
         while !self.is_ready(region) {
@@ -456,64 +454,64 @@ impl World {
                 None => None,
             };
             if let Some(status) = ended {
-                panic!("{region} ended ({status}) before it was ready:\n{}", self.log_tail(region));
+                panic!("{region} exited ({status}) before it was ready:\n{}", self.log_tail(region));
             }
             assert!(Instant::now() < deadline, "{region} is not ready in time:\n{}", self.log_tail(region));
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 
-    /// The end of a node's log.
+    /// Returns the last lines of a node's log.
     pub fn log_tail(&self, region: &str) -> String {
         let text = std::fs::read_to_string(self.node_folder(region).join("log")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
     }
 
-    /// Changes a node's `node.toml`; it counts from the next start on.
+    /// Edits a node's `node.toml`. The change takes effect at the next start.
     ///
     /// # Panics
-    /// It cannot be read or written.
+    /// The file cannot be read or written.
     pub fn edit_config(&self, region: &str, change: impl FnOnce(&mut toml::Table)) {
         edit_config(&self.config(region), &self.config(region), change);
     }
 
-    /// Gives a node's process these variables, from its next start on.
+    /// Sets a node's environment variables from its next start on.
     pub fn set_environment(&mut self, node: &str, variables: Vec<(&'static str, PathBuf)>) {
         self.environments.insert(node.to_owned(), variables);
     }
 
-    /// Writes a changed configuration beside a node's own, under another name.
+    /// Writes an edited copy of a node's configuration to the file `name` in the node's directory.
     ///
     /// # Panics
-    /// It cannot be read or written.
+    /// A file cannot be read or written.
     pub fn other_config(&self, region: &str, name: &str, change: impl FnOnce(&mut toml::Table)) -> PathBuf {
         let other = self.node(region).folder.join(name);
         edit_config(&self.config(region), &other, change);
         other
     }
 
-    /// `meridian ARGUMENTS --cluster …`, not yet started.
+    /// Builds `meridian ARGUMENTS --cluster …` without starting it.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(meridian());
         command.args(arguments).arg("--cluster").arg(self.path("cluster.json"));
         command
     }
 
-    /// Runs a client command against this world.
+    /// Runs a client command against this cluster and waits for it.
     pub fn cli(&self, arguments: &[&str]) -> Ended {
         Background::start(self.command(arguments)).finish(COMMAND_WITHIN)
     }
 
-    /// Starts a client command that goes on beside the test.
+    /// Starts a client command in the background.
     pub fn begin(&self, arguments: &[&str]) -> Background {
         Background::start(self.command(arguments))
     }
 
-    /// Starts a node with some configuration that must make it end by itself with an error; gives what it said.
+    /// Starts a node with a configuration that must make it exit with an error, and returns its output.
     ///
     /// # Panics
-    /// It does not end, or without an error.
+    /// The node keeps running or exits successfully.
     pub fn refused(&self, config: &Path) -> String {
         let mut command = Command::new(meridian());
         command.arg("serve").arg("--config").arg(config);
@@ -533,26 +531,26 @@ impl World {
         }
     }
 
-    /// Publishes lines in a region, and waits for the end.
+    /// Publishes lines in a region and waits for their acknowledgement.
     ///
     /// # Panics
-    /// Not all of them were acknowledged.
+    /// A line was not acknowledged.
     pub fn publish(&self, region: &str, stream: &str, lines: &[String], options: &[&str]) {
         let file = self.path(&format!("{stream}-{region}.ndjson"));
-        std::fs::write(&file, lines.join("\n") + "\n").expect("a file in the world's folder");
-        let name = file.to_str().expect("temporary folders have plain names");
+        std::fs::write(&file, lines.join("\n") + "\n").expect("the input file can be written");
+        let name = file.to_str().expect("the temporary path is UTF-8");
         let mut arguments = vec!["publish", stream, "--region", region, "--file", name, "--json"];
         arguments.extend(options);
         let summary: serde_json::Value = self.cli(&arguments).ok().json();
         assert_eq!(summary["events"], lines.len(), "{summary}");
     }
 
-    /// `meridian verify`, once, and its exit code.
+    /// Runs `meridian verify` once and returns its exit code and report.
     pub fn verify(&self, stream: &str) -> (Option<i32>, Report) {
         self.verify_with(stream, &[])
     }
 
-    /// The same, with more options.
+    /// Like [`TestCluster::verify`], with additional options.
     pub fn verify_with(&self, stream: &str, options: &[&str]) -> (Option<i32>, Report) {
         let ended = self.cli(&[&["verify", stream, "--json"][..], options].concat());
         let report: Report = ended.json();
@@ -560,10 +558,10 @@ impl World {
         (ended.code, report)
     }
 
-    /// Verifies until all copies agree.
+    /// Runs `meridian verify` until all regions agree.
     ///
     /// # Panics
-    /// Not in time; at once if a copy differs or is damaged.
+    /// On timeout, or immediately if a lane differs or is damaged.
     pub fn agree(&self, stream: &str, within: Duration) -> Report {
         until(&format!("the copies of {stream} agree"), within, || {
             let (_, report) = self.verify(stream);
@@ -575,36 +573,36 @@ impl World {
 }
 
 fn new_folder() -> TempDir {
-    tempfile::Builder::new().prefix("meridian-chaos-").tempdir().expect("a temporary folder")
+    tempfile::Builder::new().prefix("meridian-chaos-").tempdir().expect("a temporary directory")
 }
 
-/// Gives the nodes of a world that does not run ports that are free now, in all that it remembers of them.
+/// Assigns free ports to the nodes of a stopped cluster, in `dev.json` and every `node.toml`.
 fn move_ports(world: &Path) {
     let file = world.join("dev.json");
-    let text = std::fs::read_to_string(&file).expect("a world has a plan");
-    let mut plan: serde_json::Value = serde_json::from_str(&text).expect("it is JSON");
-    let nodes = plan["nodes"].as_array_mut().expect("it has nodes");
+    let text = std::fs::read_to_string(&file).expect("dev.json is readable");
+    let mut plan: serde_json::Value = serde_json::from_str(&text).expect("dev.json is valid JSON");
+    let nodes = plan["nodes"].as_array_mut().expect("dev.json lists nodes");
     let mut free = free_ports(3 * nodes.len()).into_iter();
     let (mut names, mut moved) = (Vec::new(), Vec::new());
     for node in nodes {
         names.push(node["name"].as_str().expect("a node has a name").to_owned());
         for listener in ["client_port", "peer_port", "admin_port"] {
-            let port = free.next().expect("three a node");
-            // Marked: it may be another's port before.
+            let port = free.next().expect("three ports per node");
+            // Mark new ports with `@`, because a new port may equal another node's old port.
             moved.push((format!(":{}\"", node[listener]), format!(":@{port}\"")));
             node[listener] = port.into();
         }
     }
-    std::fs::write(&file, plan.to_string()).expect("it can be written");
+    std::fs::write(&file, plan.to_string()).expect("dev.json is writable");
     for name in names {
         let file = world.join(name).join("node.toml");
-        let text = std::fs::read_to_string(&file).expect("a node has a configuration");
+        let text = std::fs::read_to_string(&file).expect("node.toml is readable");
         let text = moved.iter().fold(text, |text, (before, now)| text.replace(before, now));
-        std::fs::write(&file, text.replace(":@", ":")).expect("it can be written");
+        std::fs::write(&file, text.replace(":@", ":")).expect("node.toml is writable");
     }
 }
 
-/// Reads a configuration, changes it, and writes it.
+/// Reads the configuration at `from`, edits it and writes it to `to`.
 fn edit_config(from: &Path, to: &Path, change: impl FnOnce(&mut toml::Table)) {
     let text = std::fs::read_to_string(from).expect("a node's configuration can be read");
     let mut table: toml::Table = text.parse().expect("a node's configuration is TOML");

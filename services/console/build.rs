@@ -1,5 +1,6 @@
-//! Embeds the console's pages as Vite has built them: as they are, and compressed where that makes them smaller. Where they were not
-//! built, a page that says how to get them.
+//! Embeds the console assets that Vite built, plus a gzip version of each asset that gzip makes smaller.
+//!
+//! If the assets were not built, embeds a placeholder page that explains how to build them.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -12,11 +13,12 @@ use flate2::write::GzEncoder;
 use xxhash_rust::xxh3::xxh3_128;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    // Asked at run time: a build folder shared by several checkouts may hold a script that another one compiled.
+    // Read at run time, because a target directory shared by several checkouts may contain a build script that another
+    // checkout compiled.
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?);
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     let (web, dist) = (root.join("web"), root.join("web/dist"));
-    // Cargo builds anew each time where what it is to watch is missing. So it watches the folder in which that appears.
+    // Cargo reruns the script on every build if a watched path is missing, so watch the nearest directory that exists.
     let watched = [&dist, &web, &root].into_iter().find(|folder| folder.is_dir()).unwrap_or(&root);
     println!("cargo:rerun-if-changed={}", watched.display());
 

@@ -1,4 +1,4 @@
-//! What it takes to look at a rate and take from it, as a gateway does; beside the same under a mutex. All threads use one rate.
+//! Measures a gateway's rate-limit check against the same check under a mutex. All threads share one limiter.
 
 use std::hint::black_box;
 use std::sync::Mutex;
@@ -11,7 +11,7 @@ use super::{Figure, Part, median};
 
 const DECISIONS: u64 = 2_000_000;
 const TURNS: usize = 5;
-/// Nobody is held back.
+/// A limit high enough that no request is throttled.
 const LIMIT: u64 = 1 << 40;
 
 pub fn measure(part: Part) -> Vec<Figure> {
@@ -46,7 +46,7 @@ pub fn measure(part: Part) -> Vec<Figure> {
     [(1, "one thread"), (2, "two threads at once")].map(figure).into()
 }
 
-/// What a thread waits for one decision.
+/// Returns the mean time of one decision on one thread, in nanoseconds.
 fn nanos(threads: usize, each: u64, decide: &(impl Fn() + Sync)) -> f64 {
     let began = Instant::now();
     std::thread::scope(|scope| {

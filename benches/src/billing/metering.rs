@@ -1,4 +1,5 @@
-//! The publish rate of a node that meters, beside one that does not. Each event is a batch of its own: metering costs by the batch.
+//! Compares a node's publish rate with and without metering. Each event is its own batch, because metering has a
+//! per-batch cost.
 
 use std::time::Duration;
 
@@ -11,15 +12,15 @@ use crate::usage::Snapshot;
 
 const STREAM: &str = "orders";
 const TURNS: u64 = 12;
-/// Small events: else the disk would hide what the CPU does, and fill.
+/// Events are small, because otherwise the disk would fill up and hide the CPU cost.
 const VALUE_BYTES: usize = 100;
-/// Short, so that reports and seals are within the turns.
+/// Kept short so that usage reports and seals happen during the measurement.
 const USAGE_WINDOW: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Default)]
 struct Turn {
     rate: f64,
-    /// Of the node's CPU time, for an event.
+    /// Node CPU time per event, in microseconds.
     micros: f64,
 }
 

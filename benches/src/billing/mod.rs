@@ -1,6 +1,6 @@
-//! What metering and quotas cost, and how well quotas hold.
+//! Measures the overhead of metering and quotas, and how accurately quotas are enforced.
 //!
-//! Flows in: which part of the sizes is wanted. Flows out: a table. Must never compare what was not measured in turns.
+//! Variants that are compared are always measured in alternation.
 
 mod decision;
 mod metering;
@@ -19,10 +19,10 @@ use crate::site;
 
 const NAMES: [&str; 5] = ["metering", "neighbour", "region", "decision", "rating"];
 
-/// Measures the figures of these names, or all, in a new folder. The page.
+/// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
 ///
 /// # Errors
-/// There is no such figure; or a node does not do what it should.
+/// Fails if a name is unknown or a node misbehaves.
 pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
     let mut figures = Figures::begin(part, only, &NAMES, &[], dir).await?;
     for name in figures.names.clone() {
@@ -40,18 +40,18 @@ pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String,
     Ok(figures.end())
 }
 
-/// One region, in a folder of its own.
+/// Starts a single-region cluster in its own directory.
 async fn cluster(bench: &Bench<'_>, place: Place, name: &str) -> Result<Cluster, BenchError> {
     let (system, dir) = (System::Meridian(Security::Off), bench.dir.with_extension(name));
     Cluster::start(system, place, &site::loopback(place), bench.tools, dir).await
 }
 
-/// A turn that counts for so many seconds, after so many that do not.
+/// Returns the timings of one turn. Only the measured period is scaled.
 fn turn(bench: &Bench<'_>, part: Part, warm: f64, counted: f64) -> Spans {
     Spans { warm: std::time::Duration::from_secs_f64(warm), counted: part.time(counted), ..bench.spans }
 }
 
-/// Whether the second of two goes first in a turn, so that what drifts meets both alike.
+/// Returns the order of two variants in a turn. The order alternates so that drift affects both equally.
 fn order(turn: u64) -> [usize; 2] {
     if turn.is_multiple_of(2) { [0, 1] } else { [1, 0] }
 }

@@ -1,4 +1,4 @@
-//! The time of an acknowledgement beside a tenant that offers ten times its quota and whose readers take nothing, and without it.
+//! Measures ack latency with and without a noisy tenant, which offers ten times its quota and has stalled readers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -25,10 +25,10 @@ const PACED: &str = "paced";
 const RATE: u64 = 2_000;
 const TURNS: u64 = 8;
 const NOISY: &str = "noisy";
-/// Bytes a second, in and out.
+/// Ingress and egress quota, in bytes per second.
 const QUOTA: u64 = 1 << 20;
 const BATCH_BYTES: usize = 32 * 1024;
-/// Each offers as much as the quota: half of them on streams, half in calls.
+/// Each publisher offers the full quota. Half use streaming calls and half use unary calls.
 const PUBLISHERS: usize = 10;
 const READERS: usize = 64;
 
@@ -79,7 +79,7 @@ fn stream() -> Option<StreamRef> {
     Some(StreamRef { tenant: NOISY.to_owned(), stream: NOISY.to_owned() })
 }
 
-/// Makes the tenant, its stream and its quota.
+/// Creates the noisy tenant with its stream and quota.
 async fn prepare(region: &Region) -> Result<(), BenchError> {
     let admin = region.client.admin();
     admin.create_tenant(NOISY).await?;
@@ -93,14 +93,15 @@ async fn prepare(region: &Region) -> Result<(), BenchError> {
     Ok(())
 }
 
-/// Ticks as often as a batch makes up the quota.
+/// Returns an interval at which one batch per tick equals the quota.
 fn pace() -> Interval {
     let mut pace = interval(Duration::from_secs_f64(BATCH_BYTES as f64 / QUOTA as f64));
     pace.set_missed_tick_behavior(MissedTickBehavior::Skip);
     pace
 }
 
-/// The tenant's clients, each on a connection of its own. They end only with an error. `stored` counts the bytes that are acknowledged.
+/// Spawns the noisy tenant's clients, each on its own connection. They exit only on error. `stored` counts acknowledged
+/// bytes.
 async fn make_noise(
     region: &Region,
     stored: &Arc<AtomicU64>,
@@ -124,7 +125,7 @@ async fn make_noise(
             let mut answers = client.publish_batches(ReceiverStream::new(taken)).await?.into_inner();
             loop {
                 tokio::select! {
-                    // What the connection does not take is not kept for later.
+                    // Drop the batch if the connection is not ready for it.
                     _ = pace.tick() => drop(batches.try_send(batch.clone())),
                     answer = answers.message() => match answer?.and_then(|answer| answer.result) {
                         Some(v1::publish_batches_response::Result::Published(_)) => {

@@ -1,8 +1,8 @@
-//! A month of 10,000 tenants with 100,000 streams, from its usage frames to sealed invoices, on one core.
+//! Measures turning a month of usage frames for 10,000 tenants and 100,000 streams into sealed invoices on one core.
 //!
-//! Each tenant is an organisation, and has ten streams of one partition in one region. Windows are an hour. Every stream lives and keeps
-//! bytes all month, and is written and read in one hour of each day, by one principal: a reading and a counted row each time, 6.2
-//! million in all. Folding takes longer in proportion where streams are busier; rating does not.
+//! Each tenant is an organisation with ten single-partition streams in one region. Windows last an hour. Every stream
+//! stores data all month, and one principal writes and reads it for one hour a day. Each such hour yields a reading and
+//! a counted row, 6.2 million in total. Folding time grows in proportion to stream activity; rating time does not.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ use crate::plan::Bound;
 const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
 const HOUR: u64 = 3_600_000;
 const STREAMS_EACH: u64 = 10;
-/// As many as a node puts into a frame.
+/// Maximum number of rows that a node puts into one frame.
 const ROWS: usize = 2_000;
 
 const CARD: &str = r#"
@@ -39,7 +39,7 @@ price = [
 ]
 "#;
 
-/// The books, and how long it has taken to fill them. Making the frames is not counted.
+/// Folds usage frames into a ledger and times it, excluding the time to generate the frames.
 #[derive(Default)]
 struct Folding {
     books: Books,
@@ -54,7 +54,7 @@ fn tenant_of(stream: u64) -> u32 {
     ((stream - 1) / STREAMS_EACH + 1) as u32
 }
 
-/// What a stream takes in a day.
+/// Returns the bytes that `stream` ingests per day.
 fn daily_bytes(stream: u64) -> u64 {
     (1 + stream % 997) << 20
 }
@@ -179,10 +179,10 @@ fn wrong(error: impl ToString) -> BenchError {
     BenchError::wrong(error.to_string())
 }
 
-/// The times of folding and of rating, beside a pass that only decodes the same frames.
+/// Times folding and rating, with a decode-only pass over the same frames as the baseline.
 ///
 /// # Errors
-/// The invoices do not bill what the frames say.
+/// Fails if the invoices do not match the frames.
 pub fn measure(part: Part) -> Result<Vec<Figure>, BenchError> {
     let month: Month = "2026-01".parse().map_err(wrong)?;
     let tenants = part.count(10_000);

@@ -1,4 +1,4 @@
-//! What the three nodes of a region let through together, against the limit.
+//! Compares the traffic that a region's three nodes admit in total with the quota.
 
 use meridian_sdk::v1::Quota;
 

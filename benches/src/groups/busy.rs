@@ -1,4 +1,4 @@
-//! Whether a queue keeps more workers busy than its stream has partitions, however its jobs were batched.
+//! Checks that a queue keeps more workers busy than its stream has partitions, regardless of how the jobs were batched.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

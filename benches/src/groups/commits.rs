@@ -1,4 +1,4 @@
-//! How many positions a node keeps a second, of many groups whose members all commit as fast as they are answered.
+//! Measures the positions that a node commits per second when many groups commit as fast as they can.
 
 use std::time::Instant;
 
@@ -18,14 +18,14 @@ use crate::text::count;
 const STREAM: &str = "committed";
 const GROUPS: u64 = 1_000;
 const EVENTS: u64 = 100_000;
-/// So few in a part that each commit still says something new.
+/// Minimum for scaled-down runs, so that each commit still changes the position.
 const LEAST_EVENTS: u64 = 1_000;
 const CONNECTIONS: u64 = 8;
 const JOIN_AT_ONCE: usize = 64;
-/// The longest that there is: no other sign of life is needed meanwhile.
+/// The maximum session timeout, so that no further heartbeat is needed during the run.
 const SESSION_MS: u64 = 1_800_000;
 
-/// The only member of a group, as it is on the wire.
+/// The only member of a group, using the gRPC API directly.
 struct Member {
     client: GroupClient,
     stream: StreamRef,
@@ -90,7 +90,7 @@ impl Member {
         Ok(Self { client, stream, group, holds, lanes })
     }
 
-    /// Commits all its partitions again and again. How many positions were kept from one moment to another.
+    /// Commits all partitions in a loop. Returns the number of positions committed between `from` and `end`.
     async fn commit(mut self, from: Instant, end: Instant) -> Result<u64, BenchError> {
         let stream = self.lanes.first().map(|lane| lane.lane.stream).unwrap_or_default();
         let mut kept = 0;

@@ -1,4 +1,4 @@
-//! The time of an acknowledgement beside 10,000 groups and 100,000 streams in which nothing happens, and beside ten of each.
+//! Compares ack latency with 10,000 idle groups and 100,000 idle streams against ten of each.
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_sdk::{GroupOptions, StartFrom};
@@ -16,10 +16,9 @@ const PACED: &str = "paced";
 const GROUP: &str = "workers";
 const STREAMS: u64 = 100_000;
 const GROUPS: u64 = 10_000;
-/// That are there in any case, each with a group at work. Events are published to one of them.
+/// Streams that exist in both measurements, each with an active group. Events are published to one of them.
 const FEW: u64 = 10;
 const RATE: u64 = 2_000;
-/// Published before anything is measured.
 const WARMING: u64 = 100_000;
 const AT_ONCE: usize = 64;
 

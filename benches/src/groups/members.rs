@@ -1,4 +1,5 @@
-//! Members of groups that handle events by reading them: consumers of the SDK, each with its own connection, as processes have them.
+//! Consumer group members that read and discard events. Each is an SDK consumer with its own connection, like a
+//! separate process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +14,8 @@ use crate::error::BenchError;
 
 const LOOK: Duration = Duration::from_millis(1);
 
-/// Some members, and how many partitions they have together by their own word. Dropped, they go without one.
+/// A set of group members and the total number of partitions they report as assigned. Dropping it aborts them without
+/// leaving the group.
 #[derive(Default)]
 pub struct Members {
     held: Arc<AtomicUsize>,
@@ -22,7 +24,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// One more, which dials this node.
+    /// Adds a member that connects to `endpoint`.
     pub async fn join(
         &mut self,
         endpoint: &str,
@@ -48,20 +50,19 @@ impl Members {
         Ok(())
     }
 
-    /// How many partitions they have.
     pub fn held(&self) -> usize {
         self.held.load(Ordering::Relaxed)
     }
 
-    /// Has all of them leave, and does not wait for it.
+    /// Asks all members to leave, without waiting.
     pub fn stop(&self) {
         self.stoppers.iter().for_each(Stopper::stop);
     }
 
-    /// Waits until all have left, as they were told.
+    /// Waits until all members have left after `stop`.
     ///
     /// # Errors
-    /// What one of them met before.
+    /// Returns the first error of any member.
     pub async fn left(mut self) -> Result<(), BenchError> {
         while let Some(ended) = self.tasks.join_next().await {
             ended??;
@@ -75,10 +76,10 @@ async fn handle(mut consumer: GroupConsumer) -> Result<(), BenchError> {
     Ok(consumer.close().await?)
 }
 
-/// Waits until it is so. How long that was since `begun`.
+/// Polls until `condition` holds and returns the time since `started`.
 ///
 /// # Errors
-/// It does not come to that.
+/// Fails on timeout.
 pub async fn until(what: &str, begun: Instant, is_so: impl Fn() -> bool) -> Result<Duration, BenchError> {
     while !is_so() {
         if begun.elapsed() > PATIENCE {

@@ -1,6 +1,6 @@
-//! What consumer groups cost, and how long one does without whom it has lost.
+//! Measures the overhead of consumer groups and their rebalance and failover times.
 //!
-//! Flows in: which part of the sizes is wanted. Flows out: a table. Must never leave a world behind, nor count what was not kept.
+//! Only committed work is counted, and every cluster is stopped afterwards.
 
 mod busy;
 mod commits;
@@ -21,10 +21,10 @@ use crate::site;
 
 const NAMES: [&str; 5] = ["commits", "rebalance", "takeover", "idle", "busy"];
 
-/// Measures the figures of these names, or all, in a new folder. The page.
+/// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
 ///
 /// # Errors
-/// There is no such figure; or a node does not do what it should.
+/// Fails if a name is unknown or a node misbehaves.
 pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
     let mut figures = Figures::begin(part, only, &NAMES, &[], dir).await?;
     for name in figures.names.clone() {
@@ -42,13 +42,13 @@ pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String,
     Ok(figures.end())
 }
 
-/// One node in each region of a place.
+/// Starts a Meridian cluster with one node per region.
 async fn cluster(bench: &Bench<'_>, place: Place) -> Result<Cluster, BenchError> {
     let system = System::Meridian(Security::Off);
     Cluster::start(system, place, &site::loopback(place), bench.tools, bench.dir.to_path_buf()).await
 }
 
-/// A time by itself, in seconds.
+/// Builds a figure for a duration in seconds that has no baseline.
 fn seconds(what: String, took: Duration, most: f64) -> Figure {
     let took = took.as_secs_f64();
     Figure {

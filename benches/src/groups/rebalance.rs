@@ -1,4 +1,4 @@
-//! How long it takes until every partition is read again, when one more member joins a large group, and when one leaves.
+//! Measures the time until every partition is consumed again after a member joins or leaves a large group.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,6 @@ use crate::plan::Place;
 const STREAM: &str = "shared";
 const GROUP: &str = "workers";
 const MEMBERS: u64 = 100;
-/// Of each member, once all are there.
 const EACH: usize = 2;
 const POLL: Duration = Duration::from_millis(50);
 
@@ -54,7 +53,7 @@ pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, Bench
     ])
 }
 
-/// Waits until the group has given each member so many partitions, or one more.
+/// Waits until each member is assigned `per_member` partitions, or one more.
 async fn until_even(client: &Client, each: usize) -> Result<(), BenchError> {
     let begun = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! How long a global group does without a member at work, when the region is killed that was active.
+//! Measures the failover time of a global group after its active region is killed.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::plan::{PARTITIONS, Place};
 const STREAM: &str = "bills";
 const GROUP: &str = "billing";
 const POLL: Duration = Duration::from_millis(50);
-/// Long enough for a region to hear more than once that somebody works in the other.
+/// Long enough for the standby region to be notified more than once that the other region is active.
 const QUIET: Duration = Duration::from_secs(3);
 
 pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
@@ -29,7 +29,7 @@ pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
     at_work.join(&active, (STREAM, GROUP), options()).await?;
     let begun = Instant::now();
     until("the first region is active", begun, || at_work.held() == PARTITIONS as usize).await?;
-    // Who joined before it knows of the group would make another one.
+    // Joining before this region knows the group would create a second group.
     while admin.list_groups(Some(STREAM)).await?.is_empty() {
         if begun.elapsed() > PATIENCE {
             return Err(BenchError::wrong("the other region does not hear of the group"));

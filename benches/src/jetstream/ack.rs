@@ -1,9 +1,8 @@
-//! JetStream's acknowledgements, and the subjects that they come back on. Pure.
+//! Parses JetStream acks and builds their reply subjects.
 //!
-//! A message by itself is published with the reply subject `prefix.DUE`, which brings back when it was due; one
-//! subscription to `prefix.*` takes all of them, as the Go client does. In fast batched ingest (its ADR-50) the subject
-//! says what the message is: `prefix.ACK_EVERY.fail.NUMBER.OPERATION.$FI`, where the
-//! prefix's last part names the batch.
+//! A single message uses the reply subject `prefix.DUE`, which carries its due time. One subscription to `prefix.*`
+//! receives all acks, as in the Go client. In fast batched ingest (NATS ADR-50) the subject describes the message:
+//! `prefix.ACK_EVERY.fail.NUMBER.OPERATION.$FI`, where the last token of the prefix names the batch.
 
 use std::time::Duration;
 
@@ -12,23 +11,23 @@ use serde_json::value::RawValue;
 
 use crate::error::BenchError;
 
-/// What a batched message is.
+/// The role of a message in a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// The first message of a batch.
     Start = 0,
-    /// A further one.
+    /// A later message of the batch.
     Append = 1,
-    /// The end, which is no message itself.
+    /// The end marker, which is not stored as a message.
     End = 3,
 }
 
-/// What an acknowledgement says.
+/// A successful JetStream ack.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Ack {
-    /// A message by itself is stored.
+    /// A single message was stored.
     Stored,
-    /// Of a batch, the messages up to this number are stored.
+    /// The messages of a batch were stored up to this number.
     Upto(u64),
 }
 
@@ -37,7 +36,7 @@ struct Wire<'a> {
     #[serde(borrow, rename = "type")]
     kind: Option<&'a str>,
     seq: Option<u64>,
-    /// In a batch's last.
+    /// Set only in the final ack of a batch.
     count: Option<u64>,
     #[serde(default)]
     duplicate: bool,
@@ -46,10 +45,10 @@ struct Wire<'a> {
 }
 
 impl Ack {
-    /// Reads one.
+    /// Parses an ack payload.
     ///
     /// # Errors
-    /// It says that something was not stored, or is no acknowledgement.
+    /// Fails if the payload reports a failure or is not an ack.
     pub fn parse(payload: &[u8]) -> Result<Self, BenchError> {
         let refused = || {
             let said = String::from_utf8_lossy(payload);
@@ -63,24 +62,24 @@ impl Ack {
             (None, Some(1..), None) => Ok(Self::Stored),
             (None, Some(_), Some(count)) => Ok(Self::Upto(count)),
             (Some("ack"), Some(seq), None) => Ok(Self::Upto(seq)),
-            // Among them {"type":"gap"}: messages of a batch were lost.
+            // Includes {"type":"gap"}, which means that messages of a batch were lost.
             _ => Err(refused()),
         }
     }
 }
 
-/// The reply subject of a message by itself.
+/// Returns the reply subject for a single message.
 pub fn reply(prefix: &str, due: Duration) -> String {
     format!("{prefix}.{}", due.as_nanos())
 }
 
-/// When the message was due that is acknowledged on that subject.
+/// Extracts the due time from a single message's reply subject.
 pub fn due(subject: &str) -> Option<Duration> {
     let (_, nanos) = subject.rsplit_once('.')?;
     nanos.parse().ok().map(Duration::from_nanos)
 }
 
-/// The reply subject of a batch's message; they are numbered from 1.
+/// Returns the reply subject for a batched message. `number` starts at 1.
 pub fn batch_reply(prefix: &str, ack_every: u16, number: u64, operation: Operation) -> String {
     format!("{prefix}.{ack_every}.fail.{number}.{}.$FI", operation as u8)
 }

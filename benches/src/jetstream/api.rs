@@ -1,5 +1,5 @@
-//! JetStream's management calls: JSON over request and reply. Only what is needed here, so that the client's own layer
-//! over them and what it depends on can stay out.
+//! A minimal client for JetStream's JSON management API. It avoids the JetStream layer of `async-nats` and its
+//! dependencies.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -13,50 +13,49 @@ use tokio::time::sleep;
 use super::{POLL, patient};
 use crate::error::BenchError;
 
-/// How long a call may take; far more than any round trip that is measured.
+/// Timeout of a management call, far above any round trip that is measured.
 const CALL: Duration = Duration::from_secs(10);
 
-/// A connection for management.
+/// A connection for management calls.
 #[derive(Clone, Debug)]
 pub struct Api {
     client: Client,
 }
 
-/// What a server says of a stream.
+/// The server's response to a stream info request.
 #[derive(Debug, Deserialize)]
 pub struct Stream {
-    /// What it has.
     pub state: State,
     mirror: Option<Mirror>,
 }
 
-/// What a stream has.
+/// The message counts and sequence range of a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct State {
-    /// How many.
     pub messages: u64,
     bytes: u64,
-    /// The number of the first that is there; they are numbered from 1.
+    /// Sequence number of the oldest stored message. Numbers start at 1.
     pub first_seq: u64,
-    /// The number of the last that was ever there.
+    /// Sequence number of the last message ever stored.
     pub last_seq: u64,
 }
 
 #[derive(Debug, Deserialize)]
 struct Mirror {
-    /// Nanoseconds since it last heard of its origin; negative: never.
+    /// Nanoseconds since the last contact with the origin, or negative if there was none.
     active: i64,
 }
 
 impl Stream {
-    /// Whether a mirror has heard of its origin.
+    /// Returns whether this is a mirror that has contacted its origin.
     pub fn is_mirroring(&self) -> bool {
         self.mirror.as_ref().is_some_and(|mirror| mirror.active >= 0)
     }
 }
 
 impl State {
-    /// Whether it is exactly so many, none of them removed; or only the oldest, where these are `dropped`.
+    /// Returns whether the stream received exactly `events` messages and still has them all. With `has_retention`, the
+    /// oldest may be missing.
     pub fn is_all_of(&self, events: u64, dropped: bool) -> bool {
         let is_whole = self.messages == events && (events == 0 || self.first_seq == 1);
         let is_rest = dropped && self.messages + self.first_seq == events + 1;
@@ -65,13 +64,12 @@ impl State {
 }
 
 impl Api {
-    /// Connects to the server there.
     pub async fn connect(address: SocketAddr) -> Result<Self, BenchError> {
         let client = connect(ConnectOptions::new().request_timeout(Some(CALL)), address).await?;
         Ok(Self { client })
     }
 
-    /// Waits until that domain answers, over however many servers.
+    /// Waits until the JetStream `domain` responds, directly or through other servers.
     pub async fn until_reached(&self, domain: &str) -> Result<(), BenchError> {
         let begun = Instant::now();
         while let Err(error) = self.call::<Value>(&format!("$JS.{domain}.API.INFO"), &json!({})).await {
@@ -81,7 +79,8 @@ impl Api {
         Ok(())
     }
 
-    /// Creates a stream of one subject, which is its name. `retention` says when messages go; beyond so many bytes the oldest do.
+    /// Creates a stream whose only subject is its name. `retention` is the retention policy; beyond `limit` bytes the
+    /// oldest messages are discarded.
     pub async fn create_stream(
         &self,
         stream: &str,
@@ -101,7 +100,7 @@ impl Api {
         self.call::<Stream>(&format!("$JS.API.STREAM.CREATE.{stream}"), &config).await.map(drop)
     }
 
-    /// Creates a mirror of another domain's stream of the same name, with a bound of its own.
+    /// Creates a mirror of the same-named stream in domain `origin`, with its own size limit.
     pub async fn create_mirror(
         &self,
         stream: &str,
@@ -120,24 +119,23 @@ impl Api {
         self.call::<Stream>(&format!("$JS.API.STREAM.CREATE.{stream}"), &config).await.map(drop)
     }
 
-    /// Asks after a stream.
     pub async fn stream(&self, stream: &str) -> Result<Stream, BenchError> {
         self.call(&format!("$JS.API.STREAM.INFO.{stream}"), &json!({})).await
     }
 
-    /// Creates a consumer of a stream that is not kept.
+    /// Creates an ephemeral consumer.
     pub async fn create_consumer(&self, stream: &str, config: &Value) -> Result<(), BenchError> {
         let request = json!({ "stream_name": stream, "config": config });
         self.call::<Value>(&format!("$JS.API.CONSUMER.CREATE.{stream}"), &request).await.map(drop)
     }
 
-    /// Creates a consumer that workers pull from and that hears of each message by itself. It is kept while nobody pulls.
+    /// Creates a durable pull consumer with an explicit ack for each message.
     pub async fn create_queue(&self, stream: &str, consumer: &str) -> Result<(), BenchError> {
         let config = json!({
             "durable_name": consumer,
             "deliver_policy": "all",
             "ack_policy": "explicit",
-            // The default, 1,000, is fewer than many workers take together.
+            // The default of 1,000 is less than the workers fetch in total.
             "max_ack_pending": -1,
         });
         let request = json!({ "stream_name": stream, "config": config });
@@ -158,14 +156,14 @@ impl Api {
     }
 }
 
-/// As a stream's configuration has it: -1 is no bound.
+/// Encodes a size limit for the stream config, where -1 means unlimited.
 fn max_bytes(most: Option<u64>) -> Value {
     most.map_or_else(|| json!(-1), Value::from)
 }
 
-/// Connects to the server there.
+/// Connects to the NATS server at `address`.
 pub async fn connect(options: ConnectOptions, address: SocketAddr) -> Result<Client, BenchError> {
-    // Subjects are made here; to look at each again would only cost.
+    // The subjects are generated here, so validating them would only add overhead.
     let options = options.skip_subject_validation(true);
     let client = options.connect(format!("nats://{address}")).await;
     client.map_err(|error| BenchError::wrong(format!("cannot connect to nats-server at {address}: {error}")))

@@ -1,7 +1,7 @@
-//! NATS JetStream as a peer: one server a region, a stream in the first, and a mirror of it in the second.
+//! Runs NATS JetStream for comparison: one server per region, with a stream in the first and its mirror in the second.
 //!
-//! Flows in: the binary that `benches/peers/jetstream/fetch.sh` builds. Flows out: streams to publish to and to read.
-//! Must never make it look worse than its own best client does: publishing costs less CPU here than by the Go client.
+//! Uses the binary that `benches/peers/jetstream/fetch.sh` builds. To keep the comparison fair, this publisher must use
+//! no more CPU than JetStream's own Go client; it uses less.
 
 mod ack;
 mod api;
@@ -32,27 +32,26 @@ use crate::usage::Watched;
 
 const POLL: Duration = Duration::from_millis(20);
 
-/// How the servers are set up.
+/// JetStream server options.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// When a message is synced.
     pub sync: Sync,
 }
 
-/// Running servers, one a region. They end with the value.
+/// Running NATS servers, one per region. They are killed on drop.
 #[derive(Debug)]
 pub struct JetStream {
     dir: PathBuf,
     servers: Vec<Server>,
-    /// How many bytes each region keeps of a stream; none: all.
+    /// Bytes of each stream that a region retains. `None` means unlimited.
     kept: Option<u64>,
 }
 
 impl JetStream {
-    /// Starts them in a folder that is not there yet, and waits until each serves and reaches the others.
+    /// Starts the servers in a new directory and waits until each can reach the others.
     ///
     /// # Errors
-    /// What a server said that did not come up.
+    /// Fails with the server's log if it does not start.
     pub async fn start(
         binary: &Path,
         options: Options,
@@ -71,28 +70,28 @@ impl JetStream {
         Ok(Self { dir, servers, kept: None })
     }
 
-    /// Has streams that are created from now on drop their oldest messages beyond so many bytes, and mirrors too.
+    /// Limits the streams and mirrors created from now on to their newest `bytes` bytes.
     pub fn keep(&mut self, bytes: u64) {
         self.kept = Some(bytes);
     }
 
-    /// The processes, named by their regions.
+    /// Returns the server processes, named after their regions.
     pub fn nodes(&self) -> Vec<Watched> {
         self.servers.iter().filter_map(Server::watched).collect()
     }
 
-    /// Creates a stream in the first region: one replica, in files.
+    /// Creates a file-backed stream with one replica in the first region.
     ///
     /// # Errors
-    /// What the server said.
+    /// Returns the server's error.
     pub async fn create(&self, stream: &str) -> Result<(), BenchError> {
         self.server(0)?.api.create_stream(stream, "limits", self.kept).await
     }
 
-    /// Creates its mirror in the second region, and waits until it reads from the first.
+    /// Creates the mirror of `stream` in the second region and waits until it is active.
     ///
     /// # Errors
-    /// What the server said.
+    /// Returns the server's error.
     pub async fn mirror(&self, stream: &str) -> Result<(), BenchError> {
         let (origin, api) = (self.server(0)?.region(), &self.server(1)?.api);
         api.create_mirror(stream, origin, self.kept).await?;
@@ -104,10 +103,10 @@ impl JetStream {
         Ok(())
     }
 
-    /// A publisher in the first region, on a connection of its own.
+    /// Connects a publisher to the first region on its own connection.
     ///
     /// # Errors
-    /// It cannot connect.
+    /// Fails if it cannot connect.
     pub async fn publisher(
         &self,
         stream: &str,
@@ -117,19 +116,20 @@ impl JetStream {
         Publisher::new(self.server(0)?.address, stream, mode, tally).await
     }
 
-    /// A reader of a region's stream from its first message on, on a connection of its own.
+    /// Connects a reader that starts at the first message, on its own connection.
     ///
     /// # Errors
-    /// It cannot connect, or the stream is not there.
+    /// Fails if it cannot connect or the stream does not exist.
     pub async fn reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
         let server = self.server(region)?;
         Reader::new(server.address, &server.api, stream).await
     }
 
-    /// Workers of a new work queue in the first region, which is a stream with a consumer, each on a connection of its own.
+    /// Creates a work queue (a stream with a consumer) in the first region and connects its workers, each on its own
+    /// connection.
     ///
     /// # Errors
-    /// What the server said; or they cannot connect.
+    /// Fails if the server returns an error or a worker cannot connect.
     pub async fn workers(
         &self,
         stream: &str,
@@ -137,17 +137,19 @@ impl JetStream {
         workers: usize,
     ) -> Result<Vec<Worker>, BenchError> {
         let server = self.server(0)?;
-        // What is acknowledged is removed: with `sync_interval: always`, that is synced before it is confirmed.
+        // Acknowledged messages are deleted. With `sync_interval: always`, the deletion is synced before it is
+        // confirmed.
         server.api.create_stream(stream, "workqueue", None).await?;
         server.api.create_queue(stream, consumer).await?;
         let joining = (0..workers).map(|_| Worker::new(server.address, stream, consumer));
         futures::future::try_join_all(joining).await
     }
 
-    /// How many messages a stream's mirror has got. Those that it keeps no more count, too.
+    /// Returns the number of messages that the mirror has received, including those since discarded.
     ///
     /// # Errors
-    /// The origin has dropped some that the mirror never got. It goes on behind them, and once it has dropped as many itself, nothing tells of that.
+    /// Fails if the origin discarded messages that the mirror never received. The mirror skips them, and the gap
+    /// becomes undetectable once it has discarded as many itself.
     pub async fn mirrored(&self, stream: &str) -> Result<u64, BenchError> {
         let first = self.state(0, stream).await?.first_seq;
         let got = self.state(1, stream).await?.last_seq;
@@ -158,10 +160,11 @@ impl JetStream {
         Err(BenchError::wrong(what))
     }
 
-    /// Waits until every region has exactly so many, numbered alike and of as many bytes. What was to be dropped is not missed.
+    /// Waits until every region has exactly `events` messages, with equal sequence numbers and byte counts. Messages
+    /// discarded by retention count as present.
     ///
     /// # Errors
-    /// They do not come to that in time.
+    /// Fails on timeout.
     pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
         let begun = Instant::now();
         loop {
@@ -180,12 +183,12 @@ impl JetStream {
         }
     }
 
-    /// Ends the servers and removes what they stored.
+    /// Stops the servers and deletes their data.
     ///
     /// # Errors
-    /// One does not end when told to.
+    /// Fails if a server does not stop.
     pub async fn end(self) -> Result<(), BenchError> {
-        // The one that dials first, so that it does not dial a server that is gone.
+        // Stop the dialling server first, so that it does not reconnect to a stopped one.
         for server in self.servers.into_iter().rev() {
             server.end().await?;
         }
@@ -201,7 +204,7 @@ impl JetStream {
     }
 }
 
-/// An error once it took too long.
+/// Returns an error once `DEFAULT_TIMEOUT` has passed since `started`.
 fn patient(begun: Instant, what: impl FnOnce() -> String) -> Result<(), BenchError> {
     if begun.elapsed() > PATIENCE { Err(BenchError::wrong(what())) } else { Ok(()) }
 }

@@ -1,4 +1,4 @@
-//! Publishes to a stream. Messages go out from the caller's task; acknowledgements come in on a task of their own.
+//! Publishes to a JetStream stream from the caller's task and receives the acks on a separate task.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,15 +18,15 @@ use crate::PATIENCE;
 use crate::error::BenchError;
 use crate::tally::Tally;
 
-/// After how many messages a batch is acknowledged. A window of fewer than twice as many would stand still between.
+/// Messages per ack in batched mode. A window smaller than twice this value would stall between acks.
 pub const ACK_EVERY: u16 = 64;
 
 /// How messages are published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// One by one, each with an acknowledgement of its own.
+    /// Each message has its own ack.
     Single,
-    /// By JetStream's fast batched ingest, with an acknowledgement for every [`ACK_EVERY`].
+    /// JetStream's fast batched ingest, with one ack per [`ACK_EVERY`] messages.
     Batched,
 }
 
@@ -35,20 +35,19 @@ pub enum Mode {
 pub struct Publisher {
     client: Client,
     subject: Subject,
-    /// What reply subjects begin with.
+    /// Prefix of the reply subjects.
     prefix: String,
     mode: Mode,
     sent: u64,
     tally: Arc<Tally>,
-    /// When each message of a batch was due, in their order. One by one the reply subject says it.
+    /// Due times of the batched messages, in order. In single mode the reply subject carries the due time.
     dues: mpsc::UnboundedSender<Duration>,
-    /// Told how many there are once all are sent.
+    /// Sends the total message count to the ack task once publishing is done.
     all: oneshot::Sender<u64>,
     acks: JoinHandle<()>,
 }
 
 impl Publisher {
-    /// Connects.
     pub async fn new(
         address: SocketAddr,
         stream: &str,
@@ -57,7 +56,7 @@ impl Publisher {
     ) -> Result<Self, BenchError> {
         let failing = Arc::clone(&tally);
         let options = ConnectOptions::new().event_callback(move |event| {
-            // It would connect again, and what was under way would never be acknowledged.
+            // The client would reconnect, and in-flight messages would never be acknowledged.
             if !matches!(event, Event::Connected | Event::Draining | Event::Closed) {
                 failing.failed(BenchError::wrong(format!("the publisher's connection: {event}")));
             }
@@ -74,17 +73,17 @@ impl Publisher {
         Ok(Self { client, subject, prefix, mode, sent: 0, tally, dues, all, acks })
     }
 
-    /// Hands a message over; waits while the client has too many to write.
+    /// Sends a message, waiting while the client's write queue is full.
     ///
     /// # Errors
-    /// The connection is gone.
+    /// Fails if the connection is closed.
     pub async fn send(&mut self, value: Bytes, due: Duration) -> Result<(), BenchError> {
         self.sent += 1;
         let reply = match self.mode {
             Mode::Single => ack::reply(&self.prefix, due),
             Mode::Batched => {
                 let operation = if self.sent == 1 { Operation::Start } else { Operation::Append };
-                // Before the message itself: its acknowledgement may be quick.
+                // Record the due time first, because the ack may arrive immediately.
                 let _ = self.dues.send(due);
                 ack::batch_reply(&self.prefix, ACK_EVERY, self.sent, operation)
             }
@@ -92,10 +91,10 @@ impl Publisher {
         self.client.publish_with_reply(self.subject.clone(), reply, value).await.map_err(wrong)
     }
 
-    /// Waits until all are acknowledged, or something failed: the tally knows.
+    /// Waits until all messages are acknowledged or one has failed. Failures are recorded in the tracker.
     ///
     /// # Errors
-    /// The connection is gone.
+    /// Fails if the connection is closed.
     pub async fn finish(self) -> Result<(), BenchError> {
         if self.tally.has_failed() {
             return Ok(());
@@ -104,7 +103,7 @@ impl Publisher {
             let reply = ack::batch_reply(&self.prefix, ACK_EVERY, self.sent + 1, Operation::End);
             self.client.publish_with_reply(self.subject, reply, Bytes::new()).await.map_err(wrong)?;
         }
-        // It has gone if something failed.
+        // The ack task has already exited if something failed.
         let _ = self.all.send(self.sent);
         if timeout(PATIENCE, self.acks).await.is_err() {
             self.tally.failed(BenchError::wrong("not every message was acknowledged in time"));
@@ -113,14 +112,14 @@ impl Publisher {
     }
 }
 
-/// Takes acknowledgements.
+/// Reports incoming acks to the tracker.
 struct Taker {
     tally: Arc<Tally>,
     batch: mpsc::UnboundedReceiver<Duration>,
     acked: u64,
 }
 
-/// Until all are acknowledged, or something failed.
+/// Receives acks until all messages are acknowledged or one has failed.
 async fn take(mut taker: Taker, mut replies: Subscriber, mut total: oneshot::Receiver<u64>) {
     let mut known = None;
     while known != Some(taker.acked) && !taker.tally.has_failed() {
@@ -142,7 +141,7 @@ async fn take(mut taker: Taker, mut replies: Subscriber, mut total: oneshot::Rec
 
 impl Taker {
     fn take(&mut self, reply: &Message) -> Result<(), BenchError> {
-        // Without a payload if nobody listens on the stream's subject.
+        // The payload is empty if no stream listens on the subject.
         match Ack::parse(&reply.payload)? {
             Ack::Stored => {
                 let due = ack::due(&reply.subject);

@@ -1,5 +1,5 @@
-//! Reads a stream from its first message on, by an ordered push consumer: JetStream pushes within a window of bytes that
-//! the reader's answers move on, and nothing is acknowledged message by message.
+//! Reads a JetStream stream from the start with an ordered push consumer. Delivery uses a byte-based flow control
+//! window instead of per-message acks.
 
 use std::net::SocketAddr;
 
@@ -11,11 +11,11 @@ use serde_json::json;
 use super::api::{Api, connect};
 use crate::error::BenchError;
 
-/// Room for what JetStream may have under way to a reader (32 MiB), however small its messages are: the client throws
-/// away what it has no room for.
+/// Enough slots for JetStream's 32 MiB window even with very small messages. The client drops messages when the
+/// subscription is full.
 const ROOM: usize = 1 << 20;
-/// How often JetStream says that it is there, in nanoseconds. Only then does it notice that it waits for an answer that
-/// was lost, so that it cannot be left out.
+/// Idle heartbeat interval. Heartbeats are required, because JetStream detects a lost flow control reply only when it
+/// sends one.
 const HEARTBEAT: u64 = 5_000_000_000;
 const STALLED: &str = "Nats-Consumer-Stalled";
 
@@ -28,12 +28,12 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Connects, and begins.
+    /// Connects and creates the consumer.
     pub async fn new(address: SocketAddr, api: &Api, stream: &str) -> Result<Self, BenchError> {
         let client = connect(ConnectOptions::new().subscription_capacity(ROOM), address).await?;
         let inbox = client.new_inbox();
         let messages = client.subscribe(inbox.clone()).await.map_err(wrong)?;
-        // The consumer is made by another connection: this one's interest has to be known by then.
+        // The consumer is created on another connection, so the server must know this subscription first.
         client.flush().await.map_err(wrong)?;
         let config = json!({
             "deliver_subject": inbox,
@@ -49,10 +49,10 @@ impl Reader {
         Ok(Self { client, messages, read: 0 })
     }
 
-    /// The next message's payload.
+    /// Returns the payload of the next message.
     ///
     /// # Errors
-    /// The connection is gone, or a message was lost on the way.
+    /// Fails if the connection is closed or a message was lost.
     pub async fn next(&mut self) -> Result<Bytes, BenchError> {
         loop {
             let message = self.messages.next().await;
@@ -73,7 +73,7 @@ impl Reader {
         }
     }
 
-    /// Moves JetStream's window on where it asks for that: by a message between others, or by a heartbeat.
+    /// Advances the window if a flow control message or heartbeat requests it.
     async fn answer(&self, message: Message) -> Result<(), BenchError> {
         let stalled = message.headers.as_ref().and_then(|headers| headers.get(STALLED));
         let window = message.reply.or_else(|| stalled.map(|subject| subject.as_str().into()));
@@ -84,7 +84,7 @@ impl Reader {
     }
 }
 
-/// A message's number among those that the consumer was sent. The reply subject ends in it, the time, and how many wait.
+/// Extracts the consumer sequence number from a reply subject, which ends in `SEQ.TIMESTAMP.PENDING`.
 fn number(reply: &str) -> Option<u64> {
     reply.rsplit('.').nth(2)?.parse().ok()
 }

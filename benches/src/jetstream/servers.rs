@@ -1,5 +1,4 @@
-//! A region's nats-server. Flows in: a configuration file of `benches/peers/jetstream` and what fills it in. Flows out:
-//! a process that ends with its value.
+//! Runs one region's nats-server, with a config file from `benches/peers/jetstream`. The process is killed on drop.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -17,26 +16,26 @@ use crate::plan::Sync;
 use crate::site::{Site, until_listening};
 use crate::usage::Watched;
 
-/// The first region listens for the others.
+/// Config of the first region, which accepts leaf node connections.
 const FIRST: &str = include_str!("../../peers/jetstream/us.conf");
-/// The others dial it.
+/// Config of the other regions, which connect to the first.
 const OTHER: &str = include_str!("../../peers/jetstream/eu.conf");
 
 /// A running server.
 #[derive(Debug)]
 pub struct Server {
-    /// Where clients dial.
+    /// Client listen address.
     pub address: SocketAddr,
-    /// For its streams.
+    /// Management connection.
     pub api: Api,
     site: Site,
-    /// Where other regions dial.
+    /// Listen address for leaf node connections from other regions.
     leaf: SocketAddr,
     process: Child,
 }
 
 impl Server {
-    /// Starts it, and waits until it listens. It dials the first region, unless it is that.
+    /// Starts the server and waits until it listens. It connects to `first` if that is given.
     pub async fn start(
         binary: &Path,
         options: Options,
@@ -65,17 +64,17 @@ impl Server {
         Ok(Self { address, api, site: site.clone(), leaf, process })
     }
 
-    /// Its region's name, which is also its JetStream domain.
+    /// Returns the region name, which is also the JetStream domain.
     pub fn region(&self) -> &'static str {
         self.site.region
     }
 
-    /// Its process; none once it has ended.
+    /// Returns the process, or `None` if it has exited.
     pub fn watched(&self) -> Option<Watched> {
         self.process.id().map(|pid| Watched { name: self.region().to_owned(), pid })
     }
 
-    /// Tells it to end, and waits until it has.
+    /// Sends SIGTERM and waits for the process to exit.
     pub async fn end(mut self) -> Result<(), BenchError> {
         if let Some(pid) = self.process.id().and_then(|pid| i32::try_from(pid).ok()) {
             kill(Pid::from_raw(pid), Signal::SIGTERM).map_err(|e| io("end a server")(e.into()))?;
@@ -86,7 +85,7 @@ impl Server {
     }
 }
 
-/// What the configuration's variables stand for. Strings are quoted: nats-server would read `2m` as two million.
+/// Returns the values of the config variables. Strings are quoted, because nats-server would read `2m` as two million.
 fn environment(
     options: Options,
     address: SocketAddr,

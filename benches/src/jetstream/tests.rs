@@ -1,4 +1,4 @@
-//! All of it against real servers, where their binary has been built.
+//! Tests against real NATS servers, skipped if the binary has not been built.
 
 use std::io::Write as _;
 
@@ -13,7 +13,7 @@ use crate::round::Round;
 const MESSAGES: u64 = 2_000;
 const WINDOW: usize = 256;
 
-/// What `fetch.sh` built, whichever version.
+/// Returns the nats-server that `fetch.sh` built, of any version.
 fn binary() -> Option<PathBuf> {
     let build = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from)?;
     let built = std::fs::read_dir(build.join("peers")).ok()?.flatten().map(|entry| entry.path());
@@ -66,7 +66,7 @@ async fn what_is_published_is_mirrored_and_read_in_both_regions() {
         let jetstream = JetStream::start(&binary, Options { sync }, &sites, dir.clone()).await.unwrap();
         assert_eq!(jetstream.nodes().iter().map(|node| node.name.as_str()).collect::<Vec<_>>(), ["us", "eu"]);
 
-        // A mirror from the beginning, and one that has to catch up.
+        // One mirror follows from the start, and the other has to catch up.
         jetstream.create("live").await.unwrap();
         jetstream.mirror("live").await.unwrap();
         publish(&jetstream, "live", Mode::Single).await;
@@ -95,7 +95,7 @@ async fn what_is_dropped_is_missed_only_where_the_mirror_never_got_it() {
     let (options, sites) = (Options { sync: Sync::Lazy }, [Site::loopback("us"), Site::loopback("eu")]);
     let dir = dir.path().join("jetstream");
     let mut jetstream = JetStream::start(&binary, options, &sites, dir).await.unwrap();
-    // A quarter of them, about.
+    // Retain about a quarter of the messages.
     jetstream.keep(MESSAGES * 1024 / 4);
     jetstream.create("live").await.unwrap();
     jetstream.mirror("live").await.unwrap();
@@ -106,7 +106,7 @@ async fn what_is_dropped_is_missed_only_where_the_mirror_never_got_it() {
 
     jetstream.create("late").await.unwrap();
     publish(&jetstream, "late", Mode::Single).await;
-    // As a mirror that has not begun.
+    // An empty stream stands in for a mirror that has not started.
     jetstream.server(1).unwrap().api.create_stream("late", "limits", None).await.unwrap();
     assert!(jetstream.mirrored("late").await.is_err());
     jetstream.end().await.unwrap();
@@ -123,7 +123,7 @@ async fn one_region_needs_no_other_and_an_unknown_stream_is_an_error() {
     assert!(jetstream.state(0, "nosuch").await.is_err());
     assert!(jetstream.reader(0, "nosuch").await.is_err());
     assert!(jetstream.mirror("nosuch").await.is_err());
-    // Nobody listens on the subject: that is a failure of the row, not a wait without an end.
+    // Publishing to a subject without a stream must fail instead of hanging.
     let tally = Arc::new(Tally::new(Spans::QUICK, Some(1)));
     let mut publisher = jetstream.publisher("nosuch", Mode::Single, Arc::clone(&tally)).await.unwrap();
     publisher.send(Bytes::from_static(b"x"), Duration::ZERO).await.unwrap();

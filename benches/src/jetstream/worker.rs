@@ -1,4 +1,4 @@
-//! A worker: pulls messages, acknowledges each by itself as it comes, and has JetStream confirm that.
+//! A JetStream queue worker that pulls messages, acks each one on arrival and waits for the server's confirmation.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,21 +15,18 @@ use crate::PATIENCE;
 use crate::error::BenchError;
 use crate::round::{Round, TAKEN, WAIT};
 
-/// One worker.
 #[derive(Debug)]
 pub struct Worker {
     client: Client,
-    /// Where it asks for messages.
     ask: Subject,
-    /// What it asks for.
+    /// Body of the pull request.
     request: Bytes,
-    /// Where they come, and the confirmations too.
+    /// Subject that receives both messages and ack confirmations.
     inbox: Subject,
     messages: Subscriber,
 }
 
 impl Worker {
-    /// Connects.
     pub async fn new(address: SocketAddr, stream: &str, consumer: &str) -> Result<Self, BenchError> {
         let client = connect(ConnectOptions::new(), address).await?;
         let inbox = Subject::from(client.new_inbox());
@@ -39,10 +36,10 @@ impl Worker {
         Ok(Self { client, ask, request, inbox, messages })
     }
 
-    /// Handles messages until none of the round's is left.
+    /// Processes messages until the round is complete.
     ///
     /// # Errors
-    /// One came twice; or the connection is gone.
+    /// Fails if a message is delivered twice or the connection is closed.
     pub async fn handle(mut self, round: Arc<Round>) -> Result<Self, BenchError> {
         while round.is_on()? {
             let some = timeout(PATIENCE, self.some(&round)).await;
@@ -51,7 +48,7 @@ impl Worker {
         Ok(self)
     }
 
-    /// As many as it may have at a time, or fewer if no more come in time.
+    /// Pulls and acks one full batch, or fewer messages if the pull expires.
     async fn some(&mut self, round: &Round) -> Result<(), BenchError> {
         self.publish(self.ask.clone(), self.request.clone()).await?;
         let (mut taken, mut confirmed, mut is_all) = (0, 0, false);
@@ -64,7 +61,7 @@ impl Worker {
                     let why = message.description.unwrap_or_default();
                     return Err(BenchError::wrong(format!("JetStream refuses a worker: {status} {why}")));
                 }
-                // Where a message is acknowledged.
+                // The reply subject of a message is its ack subject.
                 (None, Some(subject)) => {
                     round.taken(&message.payload)?;
                     taken += 1;

@@ -1,4 +1,4 @@
-//! Whoever speaks Kafka's protocol at an address, as librdkafka's clients see it: its topics, its publishers and its readers.
+//! Manages topics and creates librdkafka clients for any server that speaks the Kafka protocol.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,20 +19,19 @@ use crate::tally::Tally;
 
 const POLL: Duration = Duration::from_millis(50);
 
-/// A broker of Kafka, or a node's Kafka listener.
+/// A Kafka broker, or the Kafka listener of a Meridian node.
 pub struct Broker {
-    /// What clients dial.
+    /// Bootstrap address for clients.
     pub address: SocketAddr,
     admin: AdminClient<DefaultClientContext>,
 }
 
 impl Broker {
-    /// The one that listens there.
     pub fn at(address: SocketAddr) -> Result<Self, BenchError> {
         Ok(Self { address, admin: settings::client(address).create()? })
     }
 
-    /// Publishes into a topic.
+    /// Connects a publisher for `topic`.
     pub async fn publisher(
         &self,
         topic: &str,
@@ -43,17 +42,17 @@ impl Broker {
         Publisher::new(settings::publisher(tuned, mode, self.address), topic, tally).await
     }
 
-    /// Reads all partitions of a topic from the beginning.
+    /// Connects a reader of all partitions, from the beginning.
     pub fn reader(&self, topic: &str, tuned: Tuned) -> Result<Reader, BenchError> {
         Reader::new(&settings::reader(tuned, self.address), topic)
     }
 
-    /// Creates a topic, and waits until its partitions are led.
+    /// Creates a topic and waits until its partitions have leaders.
     pub async fn create(&self, topic: &str) -> Result<(), BenchError> {
         let new = NewTopic::new(topic, PARTITIONS as i32, TopicReplication::Fixed(1));
         let results = self.admin.create_topics(&[new], &options()).await?;
         results.into_iter().try_for_each(|result| result.map(drop).map_err(refused))?;
-        // It is said to be there before its partitions are led.
+        // Creation is confirmed before the partitions have leaders.
         let begun = Instant::now();
         while let Err(error) = self.stored(topic).await {
             if begun.elapsed() > PATIENCE {
@@ -64,17 +63,17 @@ impl Broker {
         Ok(())
     }
 
-    /// Removes a topic and what it holds.
     pub async fn remove(&self, topic: &str) -> Result<(), BenchError> {
         let results = self.admin.delete_topics(&[topic], &options()).await?;
         results.into_iter().try_for_each(|result| result.map(drop).map_err(refused))
     }
 
-    /// How many events a topic holds. Exact: without transactions and compaction every offset is an event.
+    /// Returns the number of events in a topic. The count is exact, because without transactions and compaction every
+    /// offset is an event.
     pub async fn stored(&self, topic: &str) -> Result<u64, BenchError> {
         let (config, topic) = (settings::reader(Tuned::Latency, self.address), topic.to_owned());
         spawn_blocking(move || {
-            // A new client each time: one that asked for a topic too early keeps to it that there is none.
+            // Use a new client each time: one that queried the topic too early caches that it does not exist.
             let asking: BaseConsumer = config.create()?;
             let mut events = 0;
             for partition in 0..PARTITIONS {

@@ -1,4 +1,4 @@
-//! One region of Kafka: a node that is broker and controller.
+//! A single-node Kafka cluster whose node is both broker and controller.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,14 +12,13 @@ use crate::site::{Site, until_listening};
 
 /// A running cluster.
 pub struct Cluster {
-    /// Its process.
     pub server: Server,
-    /// As its clients see it.
+    /// Client handle of the broker.
     pub broker: Broker,
 }
 
 impl Cluster {
-    /// Formats its storage, starts it, and waits until it listens.
+    /// Formats the storage, starts the node and waits until it listens.
     pub async fn start(site: &Site, flush: Flush, jars: &Path, dir: &Path) -> Result<Self, BenchError> {
         let address = SocketAddr::new(site.address, site.free_port()?);
         let controller = SocketAddr::new(site.address, site.free_port()?);
@@ -29,7 +28,7 @@ impl Cluster {
 
         let said = dir.join(format!("{}-format.log", site.region));
         let mut format = site.command("java", &said)?;
-        // Sixteen bytes in base64.
+        // A cluster ID is 16 bytes in base64.
         let id = format!("MeridianBenchmark{}AAA", site.region);
         format.args(jvm(&TOOL_HEAP, dir, jars, "kafka.tools.StorageTool"));
         format.args(["format", "--standalone", "--cluster-id", &id, "--config"]).arg(&file);

@@ -1,4 +1,4 @@
-//! MirrorMaker 2 in a Connect worker, told what to do through the worker's REST interface.
+//! Runs MirrorMaker 2 in a Kafka Connect worker and controls it through the REST API.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -16,16 +16,15 @@ use crate::site::Site;
 
 const POLL: Duration = Duration::from_millis(5);
 
-/// The worker.
+/// A running Kafka Connect worker.
 #[derive(Debug)]
 pub struct Connect {
-    /// Its process.
     pub server: Server,
     rest: SocketAddr,
 }
 
 impl Connect {
-    /// Starts it at the site of the cluster that is written to, and waits until it takes orders.
+    /// Starts the worker at the target cluster's site and waits until it accepts requests.
     pub async fn start(site: &Site, target: SocketAddr, jars: &Path, dir: &Path) -> Result<Self, BenchError> {
         let rest = SocketAddr::new(site.address, site.free_port()?);
         let file = dir.join("mm2.properties");
@@ -34,7 +33,7 @@ impl Connect {
         let server = Server::start("mm2", site, dir, jars, &MIRROR_HEAP, main, &file)?;
         let mut connect = Self { server, rest };
         let begun = Instant::now();
-        // It listens before it has read its own topics; until then it answers with 404 or 503.
+        // The worker listens before it has read its internal topics, and returns 404 or 503 until then.
         while !matches!(connect.ask("GET", "/connectors", None).await, Ok((200, _))) {
             let ended = connect.server.child.try_wait().map_err(io("ask after Connect"))?;
             if ended.is_some() || begun.elapsed() > PATIENCE {
@@ -46,7 +45,7 @@ impl Connect {
         Ok(connect)
     }
 
-    /// Makes a connector that mirrors one topic, all ready and held: its tasks have started and do not poll yet.
+    /// Creates a connector that mirrors `topic` and leaves its tasks started but paused.
     pub async fn prepare(&self, topic: &str, config: &Value) -> Result<(), BenchError> {
         self.order("PUT", &format!("/connectors/{topic}/config"), Some(config)).await?;
         self.until(topic, "RUNNING").await?;
@@ -54,13 +53,13 @@ impl Connect {
         self.until(topic, "PAUSED").await
     }
 
-    /// Lets it mirror; comes back once all of its tasks say that they run.
+    /// Resumes the connector and waits until all its tasks are running.
     pub async fn release(&self, topic: &str) -> Result<(), BenchError> {
         self.order("PUT", &format!("/connectors/{topic}/resume"), None).await?;
         self.until(topic, "RUNNING").await
     }
 
-    /// Takes the connector away, and waits until its tasks have ended.
+    /// Deletes the connector and waits until its tasks have stopped.
     pub async fn remove(&self, topic: &str) -> Result<(), BenchError> {
         self.order("DELETE", &format!("/connectors/{topic}"), None).await?;
         let begun = Instant::now();
@@ -73,7 +72,7 @@ impl Connect {
         Ok(())
     }
 
-    /// Waits until the connector and all of its tasks are in a state.
+    /// Waits until the connector and all its tasks are in `state`.
     async fn until(&self, topic: &str, state: &str) -> Result<(), BenchError> {
         let begun = Instant::now();
         loop {
@@ -90,7 +89,7 @@ impl Connect {
         }
     }
 
-    /// While the worker balances what it runs it says 409, and means: again.
+    /// Sends a request and retries on 409 (the worker is rebalancing) or 503.
     async fn order(&self, method: &str, path: &str, body: Option<&Value>) -> Result<(), BenchError> {
         let begun = Instant::now();
         loop {
@@ -105,7 +104,7 @@ impl Connect {
         }
     }
 
-    /// One request on a connection of its own. Version 1.0, so that the answer ends with the connection.
+    /// Sends one request on a new connection. Uses HTTP/1.0 so that the response ends when the connection closes.
     async fn ask(&self, method: &str, path: &str, body: Option<&Value>) -> Result<(u16, Value), BenchError> {
         let body = body.map(Value::to_string).unwrap_or_default();
         let request = format!(

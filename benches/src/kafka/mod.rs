@@ -1,5 +1,5 @@
-//! Apache Kafka beside Meridian: one node in each region, and MirrorMaker 2 at the second. Flows in: options, sites,
-//! events. Flows out: processes to watch, acknowledgements, events. Must never leave a process behind.
+//! Runs Apache Kafka for comparison: one node per region, and MirrorMaker 2 in the second. All processes are killed on
+//! drop.
 
 mod broker;
 mod cluster;
@@ -34,19 +34,19 @@ use crate::tally::Tally;
 use crate::usage::Watched;
 
 const POLL: Duration = Duration::from_millis(50);
-/// What goes through before anything is counted, so that it is compiled code that is measured.
+/// Topic and event count of the warm-up, which lets the JIT compile the code before measurement.
 const WARM_UP: (&str, u64) = ("warm-up", 50_000);
 
-/// How it is run.
+/// Kafka deployment options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// In every cluster.
+    /// Flush policy of every broker.
     pub flush: Flush,
-    /// Of everything but the brokers.
+    /// Tuning of the clients and MirrorMaker 2.
     pub tuned: Tuned,
 }
 
-/// One running cluster, or two and MirrorMaker 2. The processes end with this value.
+/// One running Kafka cluster, or two with MirrorMaker 2. The processes are killed on drop.
 pub struct Kafka {
     options: Options,
     dir: PathBuf,
@@ -55,11 +55,11 @@ pub struct Kafka {
 }
 
 impl Kafka {
-    /// Starts it in a folder that is not there yet, a cluster at each site and MirrorMaker 2 at the second, and sends
-    /// some events all the way, so that no JVM's start and first steps are measured. `jars` is what `fetch.sh` printed.
+    /// Starts a cluster at each site and MirrorMaker 2 at the second, in a new directory. Then sends events end to end,
+    /// so that JVM start-up is not measured. `jars` is the path that `fetch.sh` printed.
     ///
     /// # Errors
-    /// What does not start, with what it said.
+    /// Fails with the log of a process that does not start.
     pub async fn start(
         jars: &Path,
         options: Options,
@@ -100,7 +100,7 @@ impl Kafka {
         self.remove(stream).await
     }
 
-    /// Its processes: us, eu, mm2.
+    /// Returns the processes, named us, eu and mm2.
     pub fn nodes(&self) -> Vec<Watched> {
         let servers = self.clusters.iter().map(|cluster| &cluster.server);
         servers
@@ -109,10 +109,10 @@ impl Kafka {
             .collect()
     }
 
-    /// Creates a topic in every cluster. MirrorMaker 2 knows of it and holds: its tasks have started and do not poll.
+    /// Creates a topic in every cluster, and a MirrorMaker 2 connector whose tasks are started but paused.
     ///
     /// # Errors
-    /// What a cluster or MirrorMaker 2 says.
+    /// Returns the error of a cluster or MirrorMaker 2.
     pub async fn create(&self, stream: &str) -> Result<(), BenchError> {
         for cluster in &self.clusters {
             cluster.broker.create(stream).await?;
@@ -123,11 +123,11 @@ impl Kafka {
         mirror.prepare(stream, &config).await
     }
 
-    /// Lets MirrorMaker 2 mirror a topic that was created. Catching up with a backlog counts from this call: tasks begin
-    /// to poll within it, and it comes back once they say that they run. Nothing to do in one region.
+    /// Resumes mirroring of a topic and returns once the tasks report that they are running. Catch-up time counts from
+    /// this call, because the tasks start polling during it. A no-op with one region.
     ///
     /// # Errors
-    /// What MirrorMaker 2 says.
+    /// Returns the error of MirrorMaker 2.
     pub async fn mirror(&self, stream: &str) -> Result<(), BenchError> {
         match &self.mirror {
             Some(mirror) => mirror.release(stream).await,
@@ -135,10 +135,10 @@ impl Kafka {
         }
     }
 
-    /// Removes a topic everywhere, and what mirrors it.
+    /// Deletes a topic from all clusters, along with its connector.
     ///
     /// # Errors
-    /// What a cluster or MirrorMaker 2 says.
+    /// Returns the error of a cluster or MirrorMaker 2.
     pub async fn remove(&self, stream: &str) -> Result<(), BenchError> {
         if let Some(mirror) = &self.mirror {
             mirror.remove(stream).await?;
@@ -149,10 +149,10 @@ impl Kafka {
         Ok(())
     }
 
-    /// Publishes into the first cluster.
+    /// Connects a publisher to the first cluster.
     ///
     /// # Errors
-    /// What the client says.
+    /// Returns the client's error.
     pub async fn publisher(
         &self,
         stream: &str,
@@ -162,18 +162,18 @@ impl Kafka {
         self.broker(0)?.publisher(stream, self.options.tuned, mode, tally).await
     }
 
-    /// Reads all partitions of a topic from the beginning.
+    /// Connects a reader of all partitions, from the beginning.
     ///
     /// # Errors
-    /// What the client says.
+    /// Returns the client's error.
     pub async fn reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
         self.broker(region)?.reader(stream, self.options.tuned)
     }
 
-    /// Workers of a share group of the first cluster, which is at that site. `jars` as in [`Kafka::start`].
+    /// Starts share group workers for the first cluster, which runs at `site`. `jars` is as in [`Kafka::start`].
     ///
     /// # Errors
-    /// There is no java.
+    /// Fails if Java is not installed.
     pub fn workers(
         &self,
         site: &Site,
@@ -189,23 +189,23 @@ impl Kafka {
         Workers::start(site, self.broker(0)?.address, of, settings, jars, &self.dir)
     }
 
-    /// Kafka's performance tools, run at that site. `jars` as in [`Kafka::start`].
+    /// Returns a runner for Kafka's performance tools at `site`. `jars` is as in [`Kafka::start`].
     pub fn perf_tests(&self, site: &Site, jars: &Path) -> PerfTests {
         PerfTests::new(site, jars, &self.dir)
     }
 
-    /// How many events a region holds of a topic.
+    /// Returns the number of events in a region's topic.
     ///
     /// # Errors
-    /// What the client says.
+    /// Returns the client's error.
     pub async fn stored(&self, region: usize, stream: &str) -> Result<u64, BenchError> {
         self.broker(region)?.stored(stream).await
     }
 
-    /// Waits until every cluster holds exactly so many.
+    /// Waits until every cluster has exactly `events` events.
     ///
     /// # Errors
-    /// One holds more, or fewer and gets no more.
+    /// Fails if a cluster has more, or has fewer and makes no progress.
     pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
         for (region, cluster) in self.clusters.iter().enumerate() {
             let (mut last, mut since) = (0, Instant::now());
@@ -226,10 +226,10 @@ impl Kafka {
         Ok(())
     }
 
-    /// Ends it and removes what it stored.
+    /// Stops all processes and deletes their data.
     ///
     /// # Errors
-    /// A process that does not end.
+    /// Fails if a process does not stop.
     pub async fn end(self) -> Result<(), BenchError> {
         if let Some(mirror) = self.mirror {
             mirror.server.end().await?;
@@ -240,10 +240,10 @@ impl Kafka {
         std::fs::remove_dir_all(&self.dir).map_err(io("remove Kafka's folder"))
     }
 
-    /// A region's broker.
+    /// Returns the broker of `region`.
     ///
     /// # Errors
-    /// There is no such region.
+    /// Fails if the region does not exist.
     pub fn broker(&self, region: usize) -> Result<&Broker, BenchError> {
         let broker = self.clusters.get(region).map(|cluster| &cluster.broker);
         broker.ok_or_else(|| BenchError::wrong(format!("there is no region {region}")))

@@ -1,5 +1,6 @@
-//! `kafka-producer-perf-test` and `kafka-consumer-perf-test`, at their defaults. Flows in: a broker and a topic. Flows out: the rate that the tool
-//! prints. Must never give a rate of another number of events than was asked for.
+//! Runs `kafka-producer-perf-test` and `kafka-consumer-perf-test` with their defaults and parses the rates they print.
+//!
+//! A rate is accepted only if the tool handled exactly the requested number of events.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,10 +13,10 @@ use crate::error::{BenchError, io};
 use crate::plan::VALUE_BYTES;
 use crate::site::Site;
 
-/// One in so many events is sent before the producer's rate counts: its own JVM is still compiling then.
+/// The first 1/N of the events is excluded from the producer's rate, because its JVM is still compiling.
 const UNCOUNTED: u64 = 4;
 
-/// Where the tools are, and run.
+/// Runs Kafka's performance tools.
 pub struct PerfTests {
     site: Site,
     jars: PathBuf,
@@ -23,25 +24,25 @@ pub struct PerfTests {
 }
 
 impl PerfTests {
-    /// In a folder that has the file of `settings::LOG4J`.
+    /// `dir` must contain the `settings::LOG4J` file.
     pub(super) fn new(site: &Site, jars: &Path, dir: &Path) -> Self {
         Self { site: site.clone(), jars: jars.to_owned(), dir: dir.to_owned() }
     }
 
-    /// Produces so many events, as fast as they go. How many a second.
+    /// Produces `events` events at full speed and returns the events per second.
     ///
     /// # Errors
-    /// Not all were acknowledged: with what the tool said.
+    /// Fails with the tool's output if not all events were acknowledged.
     pub async fn produce(&self, broker: SocketAddr, topic: &str, events: u64) -> Result<f64, BenchError> {
         let more =
             format!("--record-size {VALUE_BYTES} --throughput -1 --warmup-records {}", events / UNCOUNTED);
         self.run("ProducerPerformance", (broker, topic, events), &more, produced).await
     }
 
-    /// Consumes a topic of so many events, in a new group. How many a second, once it has joined that.
+    /// Consumes `events` events in a new group and returns the events per second, excluding the time to join.
     ///
     /// # Errors
-    /// More or fewer came: with what the tool said.
+    /// Fails with the tool's output if the event count differs.
     pub async fn consume(&self, broker: SocketAddr, topic: &str, events: u64) -> Result<f64, BenchError> {
         self.run("ConsumerPerformance", (broker, topic, events), &format!("--group {topic}"), consumed).await
     }
@@ -73,7 +74,8 @@ impl PerfTests {
     }
 }
 
-/// The rate of the last summary, if the first is of all events. Of two the last leaves out the warm-up.
+/// Returns the rate in the last summary line, provided that the first covers all events. If there are two, the last
+/// excludes the warm-up.
 fn produced(said: &str, events: u64) -> Option<f64> {
     let mut summaries = said.lines().filter(|line| line.ends_with(" ms 99.9th."));
     let whole = summaries.next().filter(|line| line.starts_with(&format!("{events} records sent, ")))?;
@@ -81,7 +83,7 @@ fn produced(said: &str, events: u64) -> Option<f64> {
     rest.split_once(" records/sec")?.0.parse().ok()
 }
 
-/// `fetch.nMsg.sec` of the line whose `data.consumed.in.nMsg` is all events.
+/// Returns `fetch.nMsg.sec` from the line whose `data.consumed.in.nMsg` equals `events`.
 fn consumed(said: &str, events: u64) -> Option<f64> {
     said.lines().find_map(|line| match line.split(", ").collect::<Vec<_>>()[..] {
         [_, _, _, _, read, _, _, _, _, rate] if read.parse() == Ok(events) => rate.parse().ok(),

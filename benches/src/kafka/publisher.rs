@@ -1,4 +1,4 @@
-//! Publishes into the first cluster. Flows in: events. Flows out: acknowledgements, from the client's own thread.
+//! Publishes with librdkafka, which reports acks from its own thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,17 +16,17 @@ use super::server::PATIENCE;
 use crate::error::BenchError;
 use crate::tally::Tally;
 
-/// How long a full queue is left alone. It holds many times what is sent in that time.
+/// Wait before retrying when the client's queue is full. The queue holds many times what is sent in this time.
 const FULL: Duration = Duration::from_micros(500);
 
-/// How events become requests.
+/// How events are grouped into requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Each event a request of its own, five under way: more would not be idempotent.
+    /// One event per request, with five in flight, the maximum for an idempotent producer.
     Single,
-    /// As the client batches.
+    /// The client's default batching.
     Batched,
-    /// The same, of at most so many bytes each.
+    /// Batches of at most this many bytes.
     Batches(usize),
 }
 
@@ -37,7 +37,8 @@ pub struct Publisher {
     tally: Arc<Tally>,
 }
 
-/// Takes the delivery reports. An event's due time travels as the client's own pointer-wide tag: nothing is allocated.
+/// Receives delivery reports. An event's due time is passed as the pointer-sized opaque tag, which avoids an
+/// allocation.
 struct Reports {
     tally: Arc<Tally>,
 }
@@ -56,7 +57,7 @@ impl ProducerContext for Reports {
 }
 
 impl Publisher {
-    /// Connects, and learns of the topic's partitions before anything is counted.
+    /// Connects and fetches the topic's metadata before measurement starts.
     pub async fn new(config: ClientConfig, topic: &str, tally: Arc<Tally>) -> Result<Self, BenchError> {
         let topic = topic.to_owned();
         spawn_blocking(move || {
@@ -68,10 +69,10 @@ impl Publisher {
         .await?
     }
 
-    /// Hands an event over, as fast as the client takes it: waits while its queue is full.
+    /// Enqueues an event, waiting while the client's queue is full. The delivery result goes to the tracker.
     ///
     /// # Errors
-    /// What the client says. What becomes of the event is told to the tally.
+    /// Returns the client's error.
     pub async fn send(&mut self, key: Bytes, value: Bytes, due: Duration) -> Result<(), BenchError> {
         let due = due.as_nanos() as usize;
         let record = BaseRecord::<[u8], [u8], usize>::with_opaque_to(&self.topic, due)
@@ -79,7 +80,7 @@ impl Publisher {
             .payload(&value[..]);
         let Err((mut error, mut record)) = self.producer.send(record) else { return Ok(()) };
         while error == KafkaError::MessageProduction(RDKafkaErrorCode::QueueFull) {
-            // What failed is said there.
+            // The tracker already has the error.
             if self.tally.has_failed() {
                 return Ok(());
             }
@@ -92,15 +93,15 @@ impl Publisher {
         Err(error.into())
     }
 
-    /// Waits until all are acknowledged, or one failed: that is told to the tally.
+    /// Waits until all events are acknowledged or one has failed. Failures are recorded in the tracker.
     ///
     /// # Errors
-    /// For a long time none is acknowledged any more.
+    /// Fails if no ack arrives within the timeout.
     pub async fn finish(self) -> Result<(), BenchError> {
         spawn_blocking(move || {
             let mut left = self.producer.in_flight_count();
             while left > 0 {
-                // All within that time, or at least some of them.
+                // A flush timeout is an error only if there was no progress.
                 let flushed = self.producer.flush(PATIENCE);
                 let now = self.producer.in_flight_count();
                 if now >= left {

@@ -1,4 +1,4 @@
-//! Reads a topic of one cluster, all partitions from the beginning.
+//! Reads all partitions of a Kafka topic from the beginning.
 
 use bytes::Bytes;
 use rdkafka::consumer::{Consumer as _, StreamConsumer};
@@ -8,13 +8,13 @@ use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use crate::error::BenchError;
 use crate::plan::PARTITIONS;
 
-/// Reads one topic. Partitions are assigned: there is no group that could balance.
+/// Reads one topic. Partitions are assigned manually, so there are no rebalances.
 pub struct Reader {
     consumer: StreamConsumer,
 }
 
 impl Reader {
-    /// Begins to fetch.
+    /// Assigns all partitions and starts fetching.
     pub fn new(config: &ClientConfig, topic: &str) -> Result<Self, BenchError> {
         let consumer: StreamConsumer = config.create()?;
         let mut partitions = TopicPartitionList::new();
@@ -25,10 +25,10 @@ impl Reader {
         Ok(Self { consumer })
     }
 
-    /// The value of the next event, of whichever partition.
+    /// Returns the value of the next event from any partition.
     ///
     /// # Errors
-    /// What the client says, or an event without a value.
+    /// Fails on a client error or an event without a value.
     pub async fn next(&mut self) -> Result<Bytes, BenchError> {
         let message = self.consumer.recv().await?;
         let value = message.payload().map(Bytes::copy_from_slice);

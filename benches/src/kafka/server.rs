@@ -1,4 +1,4 @@
-//! One JVM: started, waited for, told to end.
+//! Starts and stops one JVM process.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,22 +13,20 @@ use crate::error::{BenchError, io};
 use crate::site::Site;
 use crate::usage::Watched;
 
-/// How long a JVM may take to start or end, on a busy machine.
+/// Time allowed for a JVM to start or stop on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A running JVM; it ends with this value.
+/// A running JVM, which is killed on drop.
 #[derive(Debug)]
 pub struct Server {
-    /// us, eu, or mm2.
+    /// Process name, such as us, eu or mm2.
     pub name: &'static str,
-    /// The process.
     pub child: Child,
-    /// What it says.
+    /// File that receives stdout and stderr.
     pub log: PathBuf,
 }
 
 impl Server {
-    /// Starts it.
     pub fn start(
         name: &'static str,
         site: &Site,
@@ -45,19 +43,19 @@ impl Server {
         Ok(Self { name, child, log })
     }
 
-    /// Its process.
+    /// Returns the process, or `None` if it has exited.
     pub fn watched(&self) -> Option<Watched> {
         self.child.id().map(|pid| Watched { name: self.name.to_owned(), pid })
     }
 
-    /// The end of what it said.
+    /// Returns the last 40 lines of the log.
     pub fn said(&self) -> String {
         let said = std::fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = said.lines().collect();
         lines[lines.len().saturating_sub(40)..].join("\n")
     }
 
-    /// Tells it to end, and waits until it has.
+    /// Sends SIGTERM and waits for the process to exit.
     pub async fn end(mut self) -> Result<(), BenchError> {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
             kill(Pid::from_raw(pid), Signal::SIGTERM).map_err(|e| io("end a server")(e.into()))?;

@@ -1,4 +1,4 @@
-//! What Kafka's processes and clients are told. Flows in: options and addresses. Flows out: text. Pure.
+//! Builds the configuration of Kafka's processes and clients.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -14,7 +14,7 @@ const MIRROR: &str = include_str!("../../peers/kafka/mm2-common.properties");
 const MIRROR_LATENCY: &str = include_str!("../../peers/kafka/mm2-latency.properties");
 const MIRROR_THROUGHPUT: &str = include_str!("../../peers/kafka/mm2-throughput.properties");
 
-/// What `kafka-run-class.sh` gives every JVM of Kafka.
+/// The options that `kafka-run-class.sh` passes to every JVM.
 const JVM: [&str; 6] = [
     "-server",
     "-XX:+UseG1GC",
@@ -30,15 +30,15 @@ pub const BROKER_HEAP: [&str; 2] = ["-Xmx1g", "-Xms1g"];
 pub const MIRROR_HEAP: [&str; 2] = ["-Xms256m", "-Xmx2g"];
 /// The heap of a share group's workers.
 pub const WORKERS_HEAP: [&str; 1] = ["-Xmx512m"];
-/// The heap of the performance tools, as their scripts set it, and the language in which their numbers are read here.
+/// The heap of the performance tools, as their scripts set it, and a fixed locale so that their output can be parsed.
 pub const PERF_TEST: [&str; 3] = ["-Xmx512m", "-Duser.language=en", "-Duser.country=US"];
-/// Enough for a tool that runs for a second.
+/// The heap of short-lived tools.
 pub const TOOL_HEAP: [&str; 1] = ["-Xmx256m"];
 
-/// How the JVMs log; a file of this name in the folder that they are started in.
+/// File name and content of the logging config, which is written to the JVMs' directory.
 pub const LOG4J: (&str, &str) = ("log4j2.properties", include_str!("../../peers/kafka/log4j2.properties"));
 
-/// A JVM's arguments, up to and with its main class. `dir` has the file of [`LOG4J`].
+/// Returns the JVM arguments up to and including the main class. `dir` must contain the [`LOG4J`] file.
 pub fn jvm(heap: &[&str], dir: &Path, jars: &Path, main: &str) -> Vec<String> {
     let mut arguments: Vec<String> = heap.iter().chain(&JVM).map(|argument| (*argument).to_owned()).collect();
     arguments.push(format!("-Dlog4j2.configurationFile={}", dir.join(LOG4J.0).display()));
@@ -46,7 +46,7 @@ pub fn jvm(heap: &[&str], dir: &Path, jars: &Path, main: &str) -> Vec<String> {
     arguments
 }
 
-/// The file that a broker is started with.
+/// Returns the content of a broker's properties file.
 pub fn broker(flush: Flush, broker: SocketAddr, controller: SocketAddr, data: &Path) -> String {
     let flush = match flush {
         Flush::Default => "",
@@ -63,12 +63,12 @@ pub fn broker(flush: Flush, broker: SocketAddr, controller: SocketAddr, data: &P
     )
 }
 
-/// The file that the Connect worker is started with.
+/// Returns the content of the Connect worker's properties file.
 pub fn connect(target: SocketAddr, rest: SocketAddr) -> String {
     fill(CONNECT, &[("TARGET", &target.to_string()), ("REST", &rest.to_string())])
 }
 
-/// What the Connect worker is asked for one topic.
+/// Returns the config of the connector that mirrors `topic`.
 pub fn mirror(tuned: Tuned, source: SocketAddr, target: SocketAddr, topic: &str) -> Value {
     let tuning = match tuned {
         Tuned::Latency => MIRROR_LATENCY,
@@ -78,14 +78,14 @@ pub fn mirror(tuned: Tuned, source: SocketAddr, target: SocketAddr, topic: &str)
     entries(&[fill(MIRROR, &texts), tuning.to_owned()].join("\n"))
 }
 
-/// What the publishing client is told.
+/// Returns the producer config.
 pub fn publisher(tuned: Tuned, mode: Mode, broker: SocketAddr) -> ClientConfig {
     let (linger, events, queue) = match (mode, tuned) {
-        // Two hundred times what may be under way: a longer queue would only be waited in.
+        // The queue holds 200 times the in-flight limit. A longer one would only add queueing delay.
         (Mode::Single, _) => ("0", "1", "1000"),
-        // What has come while a request was under way is the next one.
+        // Events that arrive while a request is in flight form the next request.
         (Mode::Batched | Mode::Batches(_), Tuned::Latency) => ("0", "10000", "100000"),
-        // The defaults of this client, and this linger also that of Kafka's own since 4.0.
+        // These are librdkafka's defaults. The Java client has used the same linger since Kafka 4.0.
         (Mode::Batched | Mode::Batches(_), Tuned::Throughput) => ("5", "10000", "100000"),
     };
     let batch = match mode {
@@ -100,27 +100,27 @@ pub fn publisher(tuned: Tuned, mode: Mode, broker: SocketAddr) -> ClientConfig {
         .set("linger.ms", linger)
         .set("batch.num.messages", events)
         .set("batch.size", batch.to_string())
-        // As Kafka's own client places a key.
+        // Partition keys as the Java client does.
         .set("partitioner", "murmur2_random")
-        // What Kafka's own client holds at most.
+        // Matches the Java client's buffer size.
         .set("queue.buffering.max.kbytes", "32768")
         .set("queue.buffering.max.messages", queue)
-        // An event that waits long is late, and no error.
+        // Disable the timeout, so that a delayed event counts as latency instead of an error.
         .set("message.timeout.ms", "0");
     config
 }
 
-/// What the reading client is told.
+/// Returns the consumer config.
 pub fn reader(tuned: Tuned, broker: SocketAddr) -> ClientConfig {
     let mut config = client(broker);
     config
-        // Needed to be made, and never used: partitions are assigned and nothing is committed.
+        // The client requires a group ID but never uses it: partitions are assigned manually and nothing is committed.
         .set("group.id", "benches")
         .set("enable.auto.commit", "false")
         .set("enable.auto.offset.store", "false")
         .set("auto.offset.reset", "earliest")
         .set("fetch.min.bytes", "1")
-        // After its queue was full it would sit out a whole second.
+        // By default the client backs off for a whole second when its queue is full.
         .set("fetch.queue.backoff.ms", "1")
         .set("queued.max.messages.kbytes", "131072");
     if tuned == Tuned::Throughput {
@@ -129,7 +129,7 @@ pub fn reader(tuned: Tuned, broker: SocketAddr) -> ClientConfig {
     config
 }
 
-/// What every client is told.
+/// Returns the config shared by all clients.
 pub fn client(broker: SocketAddr) -> ClientConfig {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", broker.to_string()).set("socket.nagle.disable", "true");

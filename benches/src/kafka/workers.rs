@@ -1,4 +1,5 @@
-//! Workers of a share group. Only Kafka's own client has such groups, so that they are threads of a JVM: see `ShareWorkers.java`.
+//! Kafka share group workers. Only the Java client supports share groups, so they run as JVM threads; see
+//! `ShareWorkers.java`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -16,7 +17,7 @@ use crate::site::Site;
 
 const SOURCE: (&str, &str) = ("ShareWorkers.java", include_str!("../../peers/kafka/ShareWorkers.java"));
 
-/// The process that they are in.
+/// The JVM process that runs the workers.
 pub struct Workers {
     server: Server,
     orders: ChildStdin,
@@ -24,7 +25,8 @@ pub struct Workers {
 }
 
 impl Workers {
-    /// Starts them in a folder that has the file of `settings::LOG4J`. How they acquire events is Kafka's `share.acquire.mode`.
+    /// Starts the workers. `dir` must contain the `settings::LOG4J` file, and `acquire` is Kafka's
+    /// `share.acquire.mode`.
     pub fn start(
         site: &Site,
         broker: SocketAddr,
@@ -56,12 +58,12 @@ impl Workers {
         Ok(Self { server, orders, answers: BufReader::new(answers).lines() })
     }
 
-    /// Has them handle so many events, which were published. How long it took.
+    /// Has the workers process `events` already published events and returns the elapsed time.
     ///
     /// # Errors
-    /// One is lost, or comes twice: with what they said.
+    /// Fails with the workers' log if an event is lost or duplicated.
     pub async fn handle(&mut self, events: u64) -> Result<Duration, BenchError> {
-        // If they have ended, that they gave no answer says more.
+        // Ignore write errors: if the process has exited, the missing response gives a better message.
         let _ = self.orders.write_all(format!("{events}\n").as_bytes()).await;
         let answer = self.answers.next_line().await.map_err(io("hear Kafka's workers"))?;
         answer.as_deref().and_then(|answer| took(answer, events)).ok_or_else(|| {
@@ -72,10 +74,10 @@ impl Workers {
         })
     }
 
-    /// Ends them.
+    /// Stops the JVM.
     ///
     /// # Errors
-    /// They do not end.
+    /// Fails if it does not exit.
     pub async fn end(self) -> Result<(), BenchError> {
         self.server.end().await
     }

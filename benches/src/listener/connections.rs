@@ -1,5 +1,7 @@
-//! What many connections cost the node. They speak Kafka's protocol by hand: as many clients of librdkafka would be thousands of threads, with
-//! more connections than one each. Must never count a connection that the node has closed.
+//! Measures a node's memory use with many open Kafka connections.
+//!
+//! The protocol is spoken directly, because as many librdkafka clients would need thousands of threads and several
+//! connections each. Every connection is checked to be still open afterwards.
 
 use std::net::SocketAddr;
 
@@ -27,22 +29,21 @@ use crate::usage::resident;
 
 const CONNECTIONS: u64 = 1_000;
 const MOST_MIB: f64 = 100.0;
-/// Fewer than a listener's queue takes.
+/// Kept below the listener's accept backlog.
 const OPENED_AT_ONCE: usize = 64;
 const API_VERSIONS: i16 = 3;
 const METADATA: i16 = 12;
 const PRODUCE: i16 = 9;
-/// Of what the node answers to these requests.
 const MOST_ANSWERED: u32 = 1 << 20;
 
-/// Lets this program, and what it starts from now on, open as many files as they may: the usual 1,024 are too few.
+/// Raises the open file limit of this process and its future children to the hard limit. The usual 1,024 is too low.
 pub fn allow_open_files() -> Result<(), BenchError> {
     let limit = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     raised.map_err(|error| io("raise the limit of open files")(error.into()))
 }
 
-/// How much more memory it takes while they are open, each having asked for metadata and produced once.
+/// Measures the extra memory used while the connections are open, after each has fetched metadata and produced once.
 pub async fn measure(side: &Side<'_>, part: Part) -> Result<Figure, BenchError> {
     let topic = side.new_topic().await?;
     let name = TopicName(StrBytes::from_string(topic.clone()));
@@ -52,13 +53,13 @@ pub async fn measure(side: &Side<'_>, part: Part) -> Result<Figure, BenchError> 
         opening.buffer_unordered(OPENED_AT_ONCE).try_collect::<Vec<_>>().await
     };
     let memory = || side.nodes.iter().map(|node| resident(node.pid)).sum::<Result<u64, _>>();
-    // What a partition's first event takes is no connection's.
+    // Write to each partition first, so that its one-off memory is not attributed to the connections.
     let (first, connections) = (u64::from(PARTITIONS), part.count(CONNECTIONS));
     open(first).await?;
     let before = memory()? as f64;
     let mut all = open(connections).await?;
     let with = memory()? as f64;
-    // Who answers was open all the time.
+    // A response proves that the connection stayed open.
     for connection in &mut all {
         ask(connection, API_VERSIONS, &ApiVersionsRequest::default()).await?;
     }
@@ -73,7 +74,7 @@ pub async fn measure(side: &Side<'_>, part: Part) -> Result<Figure, BenchError> 
     })
 }
 
-/// Connects, and does what a client does up to its first acknowledgement.
+/// Connects and sends ApiVersions, Metadata and Produce, as a real client does.
 async fn producer(address: SocketAddr, topic: &TopicName, number: u64) -> Result<TcpStream, BenchError> {
     let mut connection = TcpStream::connect(address).await.map_err(io("connect to the Kafka listener"))?;
     let versions = ask(&mut connection, API_VERSIONS, &ApiVersionsRequest::default()).await?;

@@ -1,4 +1,4 @@
-//! What the same clients get of the node and of Kafka: the loads, their sizes, and how long each may take.
+//! Defines the workloads, sizes and time budgets with which Meridian's Kafka listener is compared with Kafka.
 
 use std::time::Duration;
 
@@ -11,31 +11,31 @@ use crate::limits::SyncRate;
 use crate::plan::VALUE_BYTES;
 use crate::text::{count, mib, ms};
 
-/// Seconds that count of a turn as fast as it goes.
+/// Measured seconds of a turn at full speed.
 const FLAT_OUT: f64 = 2.0;
-/// The same at a fixed rate.
+/// Measured seconds of a turn at a fixed rate.
 const PACED: f64 = 3.0;
-/// Events a second that both hold with ease. In the first the p99 is that of a request, in the second what most programs see.
+/// Event rates that both servers sustain easily. The first measures the p99 of a request; the second, what most
+/// applications see.
 const PACES: [(u64, Mode, &str); 2] =
     [(1_000, Mode::Single, "each in a request of its own"), (20_000, Mode::Batched, "as it batches them")];
-/// Of each turn of Kafka's tools.
+/// Events per turn of Kafka's performance tools.
 const TOOL_EVENTS: u64 = 400_000;
 
-// For all turns of a figure. With the starts and the warm-up they come to some six minutes.
+// Each budget covers all turns of a figure. With start-up and warm-up they total about six minutes.
 const LIBRDKAFKA_WITHIN: Duration = Duration::from_secs(45);
 const PACE_WITHIN: Duration = Duration::from_secs(30);
 const TOOLS_WITHIN: Duration = Duration::from_secs(150);
 
-/// Both servers, warm.
+/// Compares two warmed-up servers.
 pub struct Contests<'a> {
-    /// Ours, and Kafka.
+    /// Meridian first, then Kafka.
     pub sides: [Side<'a>; 2],
-    /// At which sizes.
     pub part: Part,
 }
 
 impl Contests<'_> {
-    /// Events that librdkafka produces a second, and consumes; and the former beside the disk's large writes.
+    /// Measures librdkafka's produce and consume rates, and compares the produce rate with large raw disk writes.
     pub async fn librdkafka(&self, disk: &SyncRate) -> Result<Vec<Figure>, BenchError> {
         let turn = async |side: &Side<'_>| {
             let (produced, consumed) = side.round_trip(Mode::Batched, None, self.part.time(FLAT_OUT)).await?;
@@ -56,7 +56,7 @@ impl Contests<'_> {
         ])
     }
 
-    /// From when an event is due to its acknowledgement; that of single events also beside the disk's small writes.
+    /// Measures latency from an event's due time to its ack, and compares single events with small raw disk writes.
     pub async fn latency(&self, disk: &SyncRate) -> Result<Vec<Figure>, BenchError> {
         let mut figures = Vec::new();
         for (rate, mode, how) in PACES {
@@ -82,7 +82,7 @@ impl Contests<'_> {
         Ok(figures)
     }
 
-    /// Events a second, as Kafka's own tools print them.
+    /// Measures the event rates that Kafka's own performance tools report.
     pub async fn tools(&self, tools: &PerfTests) -> Result<Vec<Figure>, BenchError> {
         let events = self.part.count(TOOL_EVENTS);
         let turn = async |side: &Side<'_>| {

@@ -1,7 +1,7 @@
-//! Kafka's clients at the Kafka listener of one node, which syncs every event, and at one warm broker of Kafka at its defaults, in turns.
+//! Compares Meridian's Kafka listener, which syncs every event, with a warmed-up Kafka broker at its defaults, using
+//! the same Kafka clients in alternation.
 //!
-//! Flows in: which part of the sizes is wanted. Flows out: a table. Must never leave a server behind, nor give a figure of a run in which an event
-//! was lost or doubled.
+//! A run that loses or duplicates an event produces no result.
 
 mod connections;
 mod contests;
@@ -27,13 +27,14 @@ use crate::{files, limits};
 const CONNECTIONS: &str = "connections";
 const NAMES: [&str; 4] = [CONNECTIONS, "librdkafka", "latency", "tools"];
 const KAFKA: Options = Options { flush: Flush::Default, tuned: Tuned::Throughput };
-/// Seconds after which no further round of the warm-up begins. The node has no code to compile: one round fills its caches.
+/// Seconds after which no new warm-up round starts, for Meridian and Kafka. Meridian has no JIT, so one round is enough
+/// to fill its caches.
 const WARM_FOR: [f64; 2] = [1.0, 50.0];
 
-/// Measures the figures of these names, or all, in a new folder. The page.
+/// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
 ///
 /// # Errors
-/// There is no such figure; or a system does not do what it should.
+/// Fails if a name is unknown or a server misbehaves.
 pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
     let has_peer = only.is_empty() || only.iter().any(|name| name != CONNECTIONS);
     let peer = has_peer.then_some(System::Kafka(KAFKA.flush, KAFKA.tuned));
@@ -42,13 +43,13 @@ pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String,
 
     connections::allow_open_files()?;
     let address = SocketAddr::new(sites[0].address, sites[0].free_port()?);
-    // `[listen]` is the last table of a node without security.
+    // Without security, `[listen]` is the last table of the config, so this line extends it.
     let listen = format!("kafka = \"{address}\"\n");
     let (binary, folder) = (figures.bench().tools.meridian(), dir.join("meridian"));
     let world = World::start_with(binary, Security::Off, Place::Alone, &sites, folder, &listen).await?;
     let listener = Broker::at(address)?;
     let ours = Side::new("meridian", &listener, world.nodes(), &dir);
-    // First: memory that a load has taken and given back would be used again, and not be seen.
+    // Measure connections first: memory freed after a load would be reused and hide their cost.
     if figures.names.contains(&CONNECTIONS) {
         eprintln!("{CONNECTIONS}");
         let figure = connections::measure(&ours, figures.part).await?;
@@ -63,7 +64,7 @@ pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String,
     Ok(figures.end())
 }
 
-/// Both servers run throughout, so that Kafka is warmed once.
+/// Runs the comparisons. Both servers stay up throughout, so that Kafka is warmed up only once.
 async fn beside_kafka(
     figures: &mut Figures,
     ours: Side<'_>,

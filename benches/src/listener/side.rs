@@ -1,4 +1,5 @@
-//! One of the two servers under a client's load. Each load has a topic of its own, and is no figure unless that holds exactly what was acknowledged.
+//! Runs client loads against one of the two compared servers. Each load uses a new topic, which must end up with
+//! exactly the acknowledged events.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -22,40 +23,38 @@ use crate::usage::{Snapshot, Usage, Watched};
 use crate::warm::WarmUp;
 use crate::{load, read};
 
-/// Of each load, before anything is counted: librdkafka may take half of it to get its producer's number.
+/// Unmeasured time at the start of each load. librdkafka may need half of it to obtain its producer ID.
 const UNCOUNTED: Duration = Duration::from_secs(1);
-/// What is warmed with: every kind of request that is measured. Kafka's own producer makes batches of 16 KiB.
+/// The warm-up covers every kind of request that is measured. Kafka's Java producer sends 16 KiB batches.
 const WARMING: [Mode; 3] = [Mode::Single, Mode::Batches(16 << 10), Mode::Batched];
-/// What is counted of each of these.
+/// Measured time for each warm-up mode.
 const WARMING_COUNTED: Duration = Duration::from_millis(250);
 
 /// A server that speaks Kafka's protocol.
 pub struct Side<'a> {
     /// Meridian or Kafka.
     pub name: &'static str,
-    /// As its clients see it.
     pub broker: &'a Broker,
-    /// Its process.
+    /// The server's processes.
     pub nodes: Vec<Watched>,
-    /// On the disk that it writes to.
+    /// A directory on the disk that the server writes to.
     dir: &'a Path,
     topics: Cell<u32>,
 }
 
 impl<'a> Side<'a> {
-    /// One without topics.
     pub fn new(name: &'static str, broker: &'a Broker, nodes: Vec<Watched>, dir: &'a Path) -> Self {
         Self { name, broker, nodes, dir, topics: Cell::new(0) }
     }
 
-    /// Creates a topic. None is removed: that is work, which would be done in somebody's turn.
+    /// Creates a topic. Topics are never deleted, because the clean-up would run during a later measurement.
     pub async fn new_topic(&self) -> Result<String, BenchError> {
         let topic = format!("load-{}", self.topics.replace(self.topics.get() + 1));
         self.broker.create(&topic).await?;
         Ok(topic)
     }
 
-    /// Produces and consumes until it becomes no faster, or has been at it for so long.
+    /// Produces and consumes until the rate stops rising or `max_duration` has passed.
     pub async fn warm_up(&self, most: Duration) -> Result<(), BenchError> {
         let (begun, mut warm_up) = (Instant::now(), WarmUp::default());
         loop {
@@ -64,7 +63,7 @@ impl<'a> Side<'a> {
                 let (produced, consumed) = self.round_trip(mode, None, WARMING_COUNTED).await?;
                 rates.extend([produced.rate, consumed.events]);
             }
-            // The geometric mean: in a sum the single events would not show.
+            // Use the geometric mean, because the single-event rates would vanish in a sum.
             let rate = rates.iter().product::<f64>().powf(1.0 / rates.len() as f64);
             eprintln!(
                 "  {} after {:.0} s: {rate:.0} events a second",
@@ -77,10 +76,10 @@ impl<'a> Side<'a> {
         }
     }
 
-    /// Has librdkafka produce for a time, at a rate or as fast as it goes, and then consume each of these events once.
+    /// Produces with librdkafka, at a fixed rate or at full speed, and then consumes each event once.
     ///
     /// # Errors
-    /// One is refused, lost or doubled.
+    /// Fails if an event is rejected, lost or duplicated.
     pub async fn round_trip(
         &self,
         mode: Mode,
@@ -89,7 +88,7 @@ impl<'a> Side<'a> {
     ) -> Result<(Outcome, Rate), BenchError> {
         let topic = self.new_topic().await?;
         let spans = Spans { warm: UNCOUNTED, counted, ..Spans::QUICK };
-        // The shape is the publisher's own here.
+        // The batch mode of `load` is unused here, because the publisher is created with `mode`.
         let load = Publish { pace, ..Publish::max(Shape::Batched, None) };
         let tally = Arc::new(Tally::new(spans, None));
         let publisher = self.broker.publisher(&topic, Tuned::Throughput, mode, Arc::clone(&tally)).await?;
@@ -100,17 +99,17 @@ impl<'a> Side<'a> {
         Ok((outcome(&spans, Place::Alone, load, &published, None, usage), consumed))
     }
 
-    /// From the first event to the last: until then the client waits for timers of its own.
+    /// Measures the consume rate from the first event to the last, which excludes the client's start-up timers.
     async fn consume(&self, topic: &str, events: u64) -> Result<Rate, BenchError> {
         let ((_start, clock), (_publish, total)) =
             (watch::channel(Some(Clock::start())), watch::channel(Some(events)));
-        // It fetches as much at a time as it does by default.
+        // The latency tuning keeps the client's default fetch size.
         let reader = Reader::Kafka(self.broker.reader(topic, Tuned::Latency)?);
         let (read, usage) = self.watch(read::read(reader, Duration::MAX, clock, total)).await?;
         Ok(Rate::new(events as f64 / read.last.saturating_sub(read.first).as_secs_f64(), events, &usage))
     }
 
-    /// Does something, and says what the server used meanwhile.
+    /// Runs `work` and also returns the server's resource usage during it.
     pub async fn watch<T>(
         &self,
         work: impl Future<Output = Result<T, BenchError>>,
@@ -120,11 +119,11 @@ impl<'a> Side<'a> {
         Ok((done, before.usage(&self.nodes)?))
     }
 
-    /// Checks that a topic holds so many events. Then has the page cache written out, or what Kafka has left there would go to the disk beside the
-    /// node's syncs.
+    /// Checks that the topic has exactly `events` events. Then flushes the page cache, so that Kafka's dirty pages do
+    /// not compete with Meridian's syncs.
     ///
     /// # Errors
-    /// It holds more or fewer.
+    /// Fails if the event count differs.
     pub async fn end_load(&self, topic: &str, events: u64) -> Result<(), BenchError> {
         let stored = self.broker.stored(topic).await?;
         if stored != events {

@@ -1,4 +1,4 @@
-//! Two servers take turns, so that a slow minute meets both. Flows in: what each turn came to. Flows out: figures of the medians.
+//! Measures two servers in alternation, so that slow periods affect both, and builds figures from the medians.
 
 use std::time::{Duration, Instant};
 
@@ -10,37 +10,38 @@ use crate::usage::Usage;
 
 const TURNS: u32 = 3;
 
-/// How fast a load went.
+/// The throughput of one load.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rate {
-    /// Events a second.
+    /// Events per second.
     pub events: f64,
-    /// CPU seconds of the server for each. It tells the servers apart also where the client is the limit.
+    /// Server CPU seconds per event. This distinguishes the servers even when the client is the bottleneck.
     cpu: f64,
 }
 
 impl Rate {
-    /// So many a second, of a load of `total` for which so much was used.
+    /// `events` is the rate per second, and `usage` covers all `total` events.
     pub fn new(events: f64, total: u64, usage: &Usage) -> Self {
         Self { events, cpu: usage.servers() / total.max(1) as f64 }
     }
 }
 
-/// How long events waited for their acknowledgements, at a fixed rate.
+/// Ack latency at a fixed event rate.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Wait {
-    /// In microseconds.
+    /// Median in microseconds.
     pub p50: u64,
-    /// The same, one of a hundred.
+    /// 99th percentile in microseconds.
     pub p99: u64,
-    /// Why the load was another than it was to be, if so.
+    /// Reason why the offered load differed from the intended one, if it did.
     pub invalid: Option<String>,
 }
 
-/// What each of two came to in each turn. No further turn begins that would end after `within`: the whole run has a few minutes.
+/// Runs `turn` on both servers in alternation and returns the results of each. Skips further turns that would exceed
+/// `budget`.
 ///
 /// # Errors
-/// A turn's.
+/// Returns the first error of a turn.
 pub async fn take<S, T>(
     sides: &[S; 2],
     within: Duration,
@@ -58,14 +59,14 @@ pub async fn take<S, T>(
     Ok(came)
 }
 
-/// Of an even number, between the two in the middle.
+/// Returns the median. For an even count, this is the mean of the two middle values.
 pub fn median<T>(turns: &[T], of: impl Fn(&T) -> f64) -> f64 {
     let mut values: Vec<f64> = turns.iter().map(of).collect();
     values.sort_by(f64::total_cmp);
     values[(values.len() - 1) / 2].midpoint(values[values.len() / 2])
 }
 
-/// Our rate beside Kafka's.
+/// Compares Meridian's throughput with Kafka's.
 pub fn rates<T>(what: &str, came: &[Vec<T>; 2], rate: impl Fn(&T) -> Rate) -> Figure {
     let [(ours, our_text), (theirs, their_text)] = came.each_ref().map(|turns| {
         let (events, cpu) = (median(turns, |turn| rate(turn).events), median(turns, |turn| rate(turn).cpu));
@@ -80,7 +81,8 @@ pub fn rates<T>(what: &str, came: &[Vec<T>; 2], rate: impl Fn(&T) -> Rate) -> Fi
     }
 }
 
-/// Our p99 beside Kafka's. A turn whose rate was not held is named, and not left out: a server that stalls may be the cause.
+/// Compares Meridian's p99 with Kafka's. A turn that missed its rate is flagged but not excluded, because a server
+/// stall may be the cause.
 pub fn waits(what: &str, came: &[Vec<Wait>; 2]) -> Figure {
     let [(ours, our_text), (theirs, their_text)] = came.each_ref().map(|turns| {
         let (p50, p99) = (median(turns, |turn| turn.p50 as f64), median(turns, |turn| turn.p99 as f64));

@@ -1,4 +1,4 @@
-//! The unary `Publish`: one event a call.
+//! Publishes with the unary `Publish` RPC, one event per call.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::PATIENCE;
 use crate::error::BenchError;
 use crate::tally::Tally;
 
-/// Calls, each in a task of its own.
+/// A publisher that runs each call in its own task.
 pub struct Calls {
     client: EventClient,
     stream: StreamRef,
@@ -24,13 +24,12 @@ pub struct Calls {
 }
 
 impl Calls {
-    /// Connects.
     pub async fn new(region: &Region, stream: &str, tally: Arc<Tally>) -> Result<Self, BenchError> {
         let stream = StreamRef { tenant: "default".to_owned(), stream: stream.to_owned() };
         Ok(Self { client: connect(region).await?, stream, tally, under_way: JoinSet::new() })
     }
 
-    /// Hands an event over.
+    /// Starts the call for one event, without waiting for its response.
     pub async fn send(&mut self, key: Bytes, value: Bytes, due: Duration) -> Result<(), BenchError> {
         let event = v1::Event { key: Some(key), value: Some(value), ..v1::Event::default() };
         let request = PublishRequest {
@@ -39,7 +38,7 @@ impl Calls {
             ..PublishRequest::default()
         };
         let (mut client, tally) = (self.client.clone(), Arc::clone(&self.tally));
-        // Once, and not again.
+        // The call is never retried.
         self.under_way.spawn(async move {
             let late = || BenchError::wrong("a unary publish was not answered in time");
             let answer = match timeout(PATIENCE, client.publish(request)).await {
@@ -59,7 +58,7 @@ impl Calls {
         Ok(())
     }
 
-    /// Waits until all are acknowledged.
+    /// Waits until all calls have completed.
     pub async fn finish(mut self) -> Result<(), BenchError> {
         while let Some(ended) = self.under_way.join_next().await {
             ended?;

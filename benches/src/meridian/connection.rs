@@ -1,4 +1,4 @@
-//! Connects to the gateway without the SDK; over TLS and with an API key where the region has them.
+//! Connects to the gateway without the SDK, using TLS and an API key if the region requires them.
 
 use std::fmt::Display;
 use std::io;
@@ -19,16 +19,16 @@ use tonic::{Request, Status};
 use super::Region;
 use crate::error::BenchError;
 
-/// A plain client.
+/// A raw gRPC client of the event service.
 pub type EventClient = EventServiceClient<Service>;
-/// The same for consumer groups.
+/// A raw gRPC client of the consumer group service.
 pub type GroupClient = GroupServiceClient<Service>;
-/// And for work queues.
+/// A raw gRPC client of the work queue service.
 pub type QueueClient = QueueServiceClient<Service>;
-/// A connection, and what goes with each call.
+/// A channel that adds the API key to each call.
 type Service = InterceptedService<Channel, Shown>;
 
-/// What goes with each call: an API key, or nothing.
+/// Adds the `authorization` header to each call if there is an API key.
 #[derive(Clone)]
 pub struct Shown(Option<MetadataValue<Ascii>>);
 
@@ -46,12 +46,12 @@ pub async fn connect(region: &Region) -> Result<EventClient, BenchError> {
     Ok(EventServiceClient::new(open(region).await?))
 }
 
-/// The same for calls of consumer groups.
+/// Connects a consumer group client to the region's first node.
 pub async fn connect_groups(region: &Region) -> Result<GroupClient, BenchError> {
     Ok(GroupServiceClient::new(open(region).await?))
 }
 
-/// The same for calls of work queues.
+/// Connects a work queue client to the region's first node.
 pub async fn connect_queues(region: &Region) -> Result<QueueClient, BenchError> {
     Ok(QueueServiceClient::new(open(region).await?))
 }

@@ -1,5 +1,6 @@
-//! `PublishBatches` as it is, without the SDK: one event in each message, acknowledged by itself, as many under way as the
-//! row says. Without a producer's number: who sends an event again may double it, as with JetStream without message ids.
+//! Publishes with the raw `PublishBatches` RPC, one individually acknowledged event per message.
+//!
+//! No producer ID is used, so a resend could duplicate an event, as in JetStream without message IDs.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,10 +23,10 @@ use crate::error::BenchError;
 use crate::plan::PARTITIONS;
 use crate::tally::Tally;
 
-/// When each event without an answer was due, by its request.
+/// Due times of the unacknowledged events, by request ID.
 type UnderWay = Arc<Mutex<HashMap<u64, Duration>>>;
 
-/// A stream of requests, and a task that takes the answers.
+/// A request stream and the task that receives its responses.
 pub struct Messages {
     stream: StreamRef,
     next: u64,
@@ -35,7 +36,6 @@ pub struct Messages {
 }
 
 impl Messages {
-    /// Connects.
     pub async fn new(region: &Region, stream: &str, tally: Arc<Tally>) -> Result<Self, BenchError> {
         let mut client = connect(region).await?;
         let (requests, taken) = mpsc::unbounded_channel();
@@ -46,7 +46,7 @@ impl Messages {
         Ok(Self { stream, next: 0, requests, under_way, answered })
     }
 
-    /// Hands an event over.
+    /// Enqueues one event as its own batch.
     pub async fn send(&mut self, key: Bytes, value: Bytes, due: Duration) -> Result<(), BenchError> {
         let partition = partition_for_key(&key, PARTITIONS);
         let event = Event { key: Some(key), value: Some(value), timestamp: Timestamp(0), ..Event::default() };
@@ -62,12 +62,12 @@ impl Messages {
         };
         self.under_way.lock().insert(self.next, due);
         self.next += 1;
-        // Nobody takes it any more once something failed; what failed is said there.
+        // The receiver is closed after a failure, and the tracker already has the error.
         let _ = self.requests.send(request);
         Ok(())
     }
 
-    /// Waits until all are acknowledged.
+    /// Waits until all events are acknowledged.
     pub async fn finish(self) -> Result<(), BenchError> {
         drop(self.requests);
         Ok(self.answered.await?)

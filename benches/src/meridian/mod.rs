@@ -1,4 +1,4 @@
-//! Meridian: its processes, and its clients as others would use them.
+//! Runs Meridian nodes and the clients that benchmark them.
 
 mod calls;
 mod connection;

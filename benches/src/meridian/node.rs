@@ -1,4 +1,4 @@
-//! One node: its configuration, its folder, its process. It ends with the value.
+//! Configures and runs one Meridian node. The process is killed on drop.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,32 +17,30 @@ use crate::site::Site;
 use crate::usage::Watched;
 
 const POLL: Duration = Duration::from_millis(5);
-/// Which cluster it is.
 pub const CLUSTER: &str = "6d657269-6469-416e-8062-656e63686573";
-/// The folder beside those of the nodes in which a secure world has its certificates.
+/// Directory, next to the nodes' directories, that holds a secure cluster's certificates.
 pub const AUTHORITY: &str = "pki";
 
-/// Where a node is to listen, and what it is called.
+/// The identity, ports and settings of a node.
 #[derive(Clone, Debug)]
 pub struct Seat {
-    /// Its region's place.
+    /// Site of the node's region.
     pub site: Site,
-    /// Its number in the cluster, from 1.
+    /// Node ID, starting at 1.
     pub id: usize,
-    /// What its `node.toml` has besides.
+    /// Extra text appended to `node.toml`.
     pub settings: String,
     security: Security,
     ports: [u16; 3],
 }
 
 impl Seat {
-    /// With free ports.
+    /// Creates a spec with free client, peer and admin ports.
     pub fn new(site: &Site, id: usize, security: Security) -> Result<Self, BenchError> {
         let ports = [site.free_port()?, site.free_port()?, site.free_port()?];
         Ok(Self { site: site.clone(), id, settings: String::new(), security, ports })
     }
 
-    /// What clients dial.
     pub fn client(&self) -> String {
         self.url(0)
     }
@@ -62,17 +60,16 @@ impl Seat {
 
 /// A running node.
 pub struct Node {
-    /// Where.
     pub seat: Seat,
     dir: PathBuf,
     process: Child,
 }
 
 impl Node {
-    /// Formats it and starts it; it is not ready yet.
+    /// Formats and starts the node, without waiting for it to be ready.
     ///
     /// # Errors
-    /// It refuses.
+    /// Fails if formatting or spawning fails.
     pub async fn start(binary: &Path, seat: Seat, all: &[Seat], dir: PathBuf) -> Result<Self, BenchError> {
         std::fs::create_dir_all(&dir).map_err(io("make a node's folder"))?;
         std::fs::write(dir.join("node.toml"), config(&seat, all)).map_err(io("write a node.toml"))?;
@@ -84,18 +81,18 @@ impl Node {
         Ok(Self { seat, dir, process })
     }
 
-    /// Waits until it says that it is ready.
+    /// Waits until the node reports that it is ready.
     ///
     /// # Errors
-    /// It ends, or is not ready in time.
+    /// Fails if the node exits or the wait times out.
     pub async fn until_ready(&mut self) -> Result<(), BenchError> {
         self.until_ready_within(PATIENCE).await
     }
 
-    /// The same, for a start that may take longer.
+    /// Waits up to `max_wait` until the node is ready.
     ///
     /// # Errors
-    /// As [`Node::until_ready`].
+    /// See [`Node::wait_until_ready`].
     pub async fn until_ready_within(&mut self, patience: Duration) -> Result<(), BenchError> {
         let begun = Instant::now();
         while !is_ready(&self.seat.at(2)).await {
@@ -111,69 +108,67 @@ impl Node {
         Ok(())
     }
 
-    /// Its process.
     pub fn watched(&self) -> Watched {
         let name = format!("{}-{}", self.seat.site.region, self.seat.id);
         Watched { name, pid: self.process.id().unwrap_or_default() }
     }
 
-    /// Where the API key is that formatting it made, if it is to ask who calls.
+    /// Returns the path of the owner's API key, which formatting creates if authentication is enabled.
     pub fn owner_key(&self) -> PathBuf {
         self.data().join("owner.key")
     }
 
-    /// Its data folder.
     pub fn data(&self) -> PathBuf {
         self.dir.join("data")
     }
 
-    /// One of its metrics that have no labels.
+    /// Reads an unlabelled metric.
     ///
     /// # Errors
-    /// It does not answer, or has no such metric.
+    /// Fails if the node is unreachable or has no such metric.
     pub async fn metric(&self, name: &str) -> Result<f64, BenchError> {
         let text = get(&self.seat.at(2), "/metrics").await.map_err(io("read a node's metrics"))?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
         value.ok_or_else(|| BenchError::wrong(format!("a node has no metric {name}")))
     }
 
-    /// Which way to the disk its large rounds take, if it has written enough of them to say so.
+    /// Returns the I/O mode for large write rounds, or `None` if the node has not logged one yet.
     pub fn way(&self) -> Option<String> {
         way(&said(&self.dir))
     }
 
-    /// Sends its process a signal.
+    /// Sends a signal to the process.
     ///
     /// # Errors
-    /// The system refuses.
+    /// Fails if the signal cannot be sent.
     pub fn signal(&self, signal: Signal) -> Result<(), BenchError> {
         let pid = self.process.id().and_then(|pid| i32::try_from(pid).ok());
         let pid = pid.ok_or_else(|| BenchError::wrong("a node has ended"))?;
         kill(Pid::from_raw(pid), signal).map_err(|e| io(format!("send {signal} to a node"))(e.into()))
     }
 
-    /// Ends it at once.
+    /// Kills the process with SIGKILL.
     ///
     /// # Errors
-    /// The system refuses.
+    /// Fails if the signal cannot be sent.
     pub async fn kill(&mut self) -> Result<(), BenchError> {
         self.process.kill().await.map_err(io("kill a node"))
     }
 
-    /// Starts it again after it was killed; it is not ready yet.
+    /// Restarts a killed node, without waiting for it to be ready.
     ///
     /// # Errors
-    /// The system refuses.
+    /// Fails if the process cannot be spawned.
     pub fn start_again(&mut self, binary: &Path) -> Result<(), BenchError> {
         let mut serve = command(binary, "serve", &self.seat, &self.dir)?;
         self.process = serve.spawn().map_err(io("start a node"))?;
         Ok(())
     }
 
-    /// Ends it as an operator would.
+    /// Stops the node gracefully with SIGTERM.
     ///
     /// # Errors
-    /// It does not end.
+    /// Fails if it does not exit in time.
     pub async fn end(mut self) -> Result<(), BenchError> {
         self.signal(Signal::SIGTERM)?;
         let ended = timeout(PATIENCE, self.process.wait()).await;
@@ -199,7 +194,7 @@ fn said(dir: &Path) -> String {
     ["format.log", "serve.log"].map(|log| std::fs::read_to_string(dir.join(log)).unwrap_or_default()).concat()
 }
 
-/// The last way that a log names for large rounds.
+/// Returns the last I/O mode that the log reports for large rounds.
 fn way(log: &str) -> Option<String> {
     let line = log.lines().rfind(|line| {
         line.contains(" the faster I/O mode for this disk") && line.contains("rounds=\"large\"")
@@ -208,7 +203,7 @@ fn way(log: &str) -> Option<String> {
     rest.split_once('"').map(|(way, _)| way.to_owned())
 }
 
-/// Its `node.toml`: the defaults, but for names, addresses and security.
+/// Builds `node.toml`, with defaults for everything except names, addresses and security.
 fn config(seat: &Seat, all: &[Seat]) -> String {
     let mut regions: Vec<&str> = all.iter().map(|seat| seat.site.region).collect();
     regions.dedup();
@@ -238,7 +233,8 @@ fn config(seat: &Seat, all: &[Seat]) -> String {
     )
 }
 
-/// What `meridian dev --secure` writes too, with the files that `meridian pki issue node` makes.
+/// Returns the TLS and auth settings that `meridian dev --secure` writes, using the files from `meridian pki issue
+/// node`.
 fn security(id: usize) -> String {
     let listener = |name: &str| {
         let (certificate, key) = (format!("{name}.crt"), format!("{name}.key"));
@@ -252,7 +248,7 @@ async fn is_ready(admin: &str) -> bool {
     get(admin, "/readyz").await.is_ok_and(|answer| answer.starts_with("HTTP/1.1 200"))
 }
 
-/// The whole answer, with its head.
+/// Sends a GET request and returns the whole response, including headers.
 async fn get(admin: &str, path: &str) -> std::io::Result<String> {
     let mut connection = TcpStream::connect(admin).await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n");

@@ -1,4 +1,4 @@
-//! The SDK's consumer.
+//! Reads a stream with the SDK's consumer.
 
 use bytes::Bytes;
 use meridian_sdk::{Consumer, ConsumerOptions, Item, StartFrom};
@@ -14,11 +14,11 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Begins. The stream is empty.
+    /// Subscribes to `stream`, which must be empty.
     pub async fn new(region: &Region, stream: &str) -> Result<Self, BenchError> {
         let options = ConsumerOptions { from: StartFrom::Start, ..ConsumerOptions::default() };
         let mut consumer = region.client.consumer(stream, options)?;
-        // An empty stream is caught up with at once.
+        // On an empty stream, the first item is a caught-up mark.
         let first = timeout(PATIENCE, consumer.next()).await;
         match first.map_err(|_| BenchError::wrong(format!("reading {stream} does not begin")))?? {
             Item::Mark(mark) if mark.caught_up => Ok(Self { consumer }),
@@ -26,7 +26,7 @@ impl Reader {
         }
     }
 
-    /// The next value.
+    /// Returns the value of the next event.
     pub async fn next(&mut self) -> Result<Bytes, BenchError> {
         let none = || BenchError::wrong("an event was read that is none of ours");
         loop {

@@ -1,4 +1,4 @@
-//! The SDK's publisher.
+//! Publishes with the SDK's publisher.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::PATIENCE;
 use crate::error::BenchError;
 use crate::tally::Tally;
 
-/// A publisher of the SDK; a task beside it takes the acknowledgements.
+/// An SDK publisher and the task that receives its acks.
 pub struct Sdk {
     publisher: Publisher,
     tally: Arc<Tally>,
@@ -22,16 +22,16 @@ pub struct Sdk {
     acknowledged: JoinHandle<()>,
 }
 
-/// An event under way.
+/// An event that awaits its ack.
 struct Sent {
     due: Duration,
-    /// After the SDK took it, on the row's clock.
+    /// Time at which the SDK accepted the event, on the load's clock.
     taken: Duration,
     delivery: Delivery,
 }
 
 impl Sdk {
-    /// Connects. Batches close at the SDK's default size, or at another.
+    /// Connects. `batch_bytes` overrides the SDK's default batch size.
     pub async fn new(
         region: &Region,
         stream: &str,
@@ -46,27 +46,27 @@ impl Sdk {
         Ok(Self { publisher, tally, deliveries, acknowledged })
     }
 
-    /// Hands an event over.
+    /// Enqueues one event.
     pub async fn send(&mut self, key: Bytes, value: Bytes, due: Duration) -> Result<(), BenchError> {
         let delivery = self.publisher.send(Event::new(value).with_key(key)).await?;
-        // Nobody takes it any more once something failed; what failed is said there.
+        // The receiver is closed after a failure, and the tracker already has the error.
         let _ = self.deliveries.send(Sent { due, taken: self.tally.clock().now(), delivery });
         Ok(())
     }
 
-    /// Waits until all are acknowledged.
+    /// Waits until all events are acknowledged.
     pub async fn finish(self) -> Result<(), BenchError> {
         drop(self.deliveries);
         Ok(self.acknowledged.await?)
     }
 }
 
-/// In the order of sending; each acknowledgement carries its own time, so that none is late for waiting here.
+/// Awaits deliveries in send order. Each ack carries its own latency, so queueing here does not distort the result.
 async fn acknowledge(mut taken: mpsc::UnboundedReceiver<Sent>, tally: Arc<Tally>) {
     let mut some = Vec::new();
     while taken.recv_many(&mut some, 1024).await > 0 {
         for Sent { due, taken, mut delivery } in some.drain(..) {
-            // A timer for each event would cost more than the event.
+            // Poll first, because a timer per event would cost more than the event itself.
             let answer = match futures::poll!(&mut delivery) {
                 std::task::Poll::Ready(answer) => Ok(answer),
                 std::task::Poll::Pending => timeout(PATIENCE, delivery).await,

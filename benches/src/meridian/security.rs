@@ -1,5 +1,4 @@
-//! What a secure world has beside its nodes: a CA, their certificates, and an owner's API key. All of it is made by the commands that
-//! people use.
+//! Sets up the CA, node certificates and owner API key of a secure cluster, using the regular CLI commands.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,30 +10,30 @@ use tokio::process::Command;
 use super::node::{AUTHORITY, CLUSTER, Node, Seat};
 use crate::error::{BenchError, io};
 
-/// What clients of a secure world need.
+/// Client credentials for a secure cluster.
 #[derive(Clone, Debug)]
 pub struct Credentials {
-    /// The file with the CA's certificate.
+    /// Path of the CA certificate.
     pub ca: PathBuf,
-    /// An owner's.
+    /// An API key with the owner role.
     pub key: ApiKey,
 }
 
 impl Credentials {
-    /// Finds them in a world's folder, once its first node is formatted.
+    /// Loads the credentials from the cluster's directory, once its first node is formatted.
     ///
     /// # Errors
-    /// The node has no owner's key.
+    /// Fails if the node has no owner key.
     pub fn find(world: &Path, founder: &Node) -> Result<Self, BenchError> {
         let key = read_api_key(&founder.owner_key()).map_err(|error| BenchError::wrong(error.to_string()))?;
         Ok(Self { ca: world.join(AUTHORITY).join("ca.crt"), key })
     }
 }
 
-/// Makes a CA in a world's folder, and the certificates that its nodes' configurations name.
+/// Creates a CA in the cluster's directory and issues the certificates that the node configs refer to.
 ///
 /// # Errors
-/// The binary refuses.
+/// Fails if `meridian pki` fails.
 pub async fn certify(binary: &Path, world: &Path, seats: &[Seat]) -> Result<(), BenchError> {
     let hosts: BTreeSet<String> = seats.iter().map(|seat| seat.site.address.to_string()).collect();
     let hosts = Vec::from_iter(hosts).join(",");

@@ -1,4 +1,4 @@
-//! A worker of a queue, as it is on the wire: takes events, and says in one call that each of them is done.
+//! A queue worker on the raw gRPC API. It receives a batch of events and settles them all in one call.
 
 use std::sync::Arc;
 
@@ -11,7 +11,6 @@ use super::connection::{QueueClient, connect_queues};
 use crate::error::BenchError;
 use crate::round::{Round, TAKEN, WAIT};
 
-/// One worker.
 pub struct Worker {
     client: QueueClient,
     stream: StreamRef,
@@ -20,10 +19,10 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Makes the queue, and so many workers, each with a connection of its own.
+    /// Creates the queue and connects `workers` workers, each on its own connection.
     ///
     /// # Errors
-    /// The node refuses.
+    /// Fails if the node rejects the request.
     pub async fn join(
         region: &Region,
         (stream, queue): (&str, &str),
@@ -44,10 +43,10 @@ impl Worker {
         Ok(all)
     }
 
-    /// Handles events until none of the round's is left.
+    /// Processes events until the round is complete.
     ///
     /// # Errors
-    /// A lease was lost; or an event came twice.
+    /// Fails if a lease is lost or an event is delivered twice.
     pub async fn handle(mut self, round: Arc<Round>) -> Result<Self, BenchError> {
         while round.is_on()? {
             let request = ReceiveRequest {

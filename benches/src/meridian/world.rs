@@ -1,4 +1,4 @@
-//! Regions on this machine, each node a process. Nothing outlives the value.
+//! Runs a Meridian cluster on this machine, with one process per node. The processes are killed on drop.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -20,35 +20,33 @@ use crate::usage::Watched;
 
 const CREATED_AT_ONCE: usize = 64;
 const POLL: Duration = Duration::from_millis(50);
-/// Nodes of a region of three.
+/// Number of nodes in the `ThreeNodes` topology.
 const TRIO: usize = 3;
 
-/// A running world.
+/// A running Meridian cluster.
 pub struct World {
     dir: PathBuf,
     nodes: Vec<Node>,
     regions: Vec<Region>,
-    /// How many bytes each region keeps of a stream; none: all.
+    /// Bytes of each stream that a region retains. `None` means unlimited.
     kept: Option<u64>,
 }
 
-/// One of its regions.
+/// Connection details of one region.
 pub struct Region {
-    /// Its name.
     pub name: &'static str,
-    /// A client of it.
     pub client: Client,
-    /// What a plain client dials.
+    /// URL of the region's first node, for raw gRPC clients.
     pub endpoint: String,
-    /// What it needs there, if the world is secure.
+    /// `None` unless the cluster is secure.
     pub credentials: Option<Credentials>,
 }
 
 impl World {
-    /// Starts it in a folder that is not there yet, and waits until it is ready.
+    /// Starts the cluster in a new directory and waits until it is ready.
     ///
     /// # Errors
-    /// A node does not come up.
+    /// Fails if a node does not start.
     pub async fn start(
         binary: &Path,
         security: Security,
@@ -59,10 +57,10 @@ impl World {
         Self::start_with(binary, security, place, sites, dir, "").await
     }
 
-    /// The same with more in each `node.toml`.
+    /// Like `start`, but appends `settings` to each `node.toml`.
     ///
     /// # Errors
-    /// A node does not come up.
+    /// Fails if a node does not start.
     pub async fn start_with(
         binary: &Path,
         security: Security,
@@ -94,7 +92,7 @@ impl World {
         let region = |site| Region::new(site, &seats, credentials.clone());
         let regions: Vec<Region> = sites.iter().map(region).collect::<Result<_, _>>()?;
         if security == Security::On {
-            // The catalog takes the owner's key up when the first node starts.
+            // The owner's key is added to the catalog when the first node starts.
             for region in &regions {
                 until_taken(async || region.client.admin().who_am_i().await).await?;
             }
@@ -102,39 +100,39 @@ impl World {
         Ok(Self { dir, nodes, regions, kept: None })
     }
 
-    /// Has streams that [`World::create`] makes from now on keep no more than so many bytes.
+    /// Limits the streams that [`MeridianCluster::create_stream`] creates from now on to `bytes` bytes.
     pub fn keep(&mut self, bytes: u64) {
         self.kept = Some(bytes);
     }
 
-    /// Its regions: events are published in the first, and read in the last.
+    /// Returns the regions. Events are published in the first and read in the last.
     pub fn regions(&self) -> &[Region] {
         &self.regions
     }
 
-    /// Its processes.
+    /// Returns the node processes.
     pub fn nodes(&self) -> Vec<Watched> {
         self.nodes.iter().map(Node::watched).collect()
     }
 
-    /// The sum of a metric without labels, over all nodes.
+    /// Sums an unlabelled metric over all nodes.
     ///
     /// # Errors
-    /// One does not answer, or has no such metric.
+    /// Fails if a node is unreachable or has no such metric.
     pub async fn metric_of_all(&self, name: &str) -> Result<f64, BenchError> {
         let all = futures::future::try_join_all(self.nodes.iter().map(|node| node.metric(name))).await?;
         Ok(all.into_iter().sum())
     }
 
-    /// Which way to the disk the first region's large rounds take.
+    /// Returns the I/O mode that the first region uses for large write rounds.
     pub fn way(&self) -> Option<String> {
         self.nodes.iter().find_map(Node::way)
     }
 
-    /// Creates a stream, and waits until every region knows it.
+    /// Creates a stream and waits until every region knows it.
     ///
     /// # Errors
-    /// It is refused.
+    /// Fails if the request is rejected.
     pub async fn create(&self, stream: &str) -> Result<(), BenchError> {
         let retention_bytes = self.kept.map(|bytes| bytes / u64::from(PARTITIONS));
         let settings =
@@ -146,10 +144,10 @@ impl World {
         Ok(())
     }
 
-    /// Creates streams in which nothing will happen, which keep their events for so long; none: for ever.
+    /// Creates `streams` idle streams with the given retention, where `None` means unlimited.
     ///
     /// # Errors
-    /// One is refused.
+    /// Fails if a request is rejected.
     pub async fn create_many(&self, streams: u64, retention: Option<Duration>) -> Result<(), BenchError> {
         let client = &self.regions[0].client;
         let retention_ms = retention.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
@@ -162,28 +160,28 @@ impl World {
         Ok(())
     }
 
-    /// How many events of a stream a region holds.
+    /// Returns the number of events of `stream` that a region stores.
     ///
     /// # Errors
-    /// It cannot be asked.
+    /// Fails if the query fails.
     pub async fn stored(&self, region: usize, stream: &str) -> Result<u64, BenchError> {
         let lanes = self.regions[region].client.admin().list_lanes(stream).await?;
         Ok(lanes.iter().map(|lane| lane.end.0 - lane.start.0).sum())
     }
 
-    /// How many events of a stream the second region has got. Those that it keeps no more count, too.
+    /// Returns the number of events that the second region has received, including those since removed by retention.
     ///
     /// # Errors
-    /// It cannot be asked.
+    /// Fails if the query fails.
     pub async fn mirrored(&self, stream: &str) -> Result<u64, BenchError> {
         let lanes = self.regions[1].client.admin().list_lanes(stream).await?;
         Ok(lanes.iter().map(|lane| lane.end.0).sum())
     }
 
-    /// Compares the stored bytes of a stream in all regions, until they agree or it is clear that they do not. What is not to be kept is not missed.
+    /// Waits until the stored bytes of `stream` are equal in all regions. Events removed by retention count as present.
     ///
     /// # Errors
-    /// They do not.
+    /// Fails if the regions do not agree in time.
     pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
         let copy = |region: &Region| RemoteCopy::new(region.name, stream, &region.client);
         let copies: Vec<RemoteCopy> = self.regions.iter().map(copy).collect();
@@ -192,7 +190,7 @@ impl World {
             let report: Report = verify(stream, &copies).await;
             let had: u64 = match self.kept {
                 None => report.events,
-                // Lanes begin at 0, and end alike where all agree.
+                // Lanes start at 0, and all regions have the same end once they agree.
                 Some(_) => report.lanes.iter().filter_map(|lane| lane.copies.first()?.end).sum(),
             };
             if report.agree && had == events {
@@ -210,7 +208,7 @@ impl World {
         }
     }
 
-    /// Whether no more is gone of a stream than is to go: each region got all of it, and has as much as it is to keep.
+    /// Checks that retention did not remove too much: each region has no gaps and stores at least the retention size.
     async fn check_kept(&self, stream: &str) -> Result<(), BenchError> {
         let Some(kept) = self.kept else { return Ok(()) };
         for Region { name, client, .. } in &self.regions {
@@ -226,18 +224,18 @@ impl World {
         Ok(())
     }
 
-    /// Stops the second region's processes where they are.
+    /// Pauses the second region's processes with SIGSTOP.
     ///
     /// # Errors
-    /// The system refuses.
+    /// Fails if the signal cannot be sent.
     pub fn pause_second(&self) -> Result<(), BenchError> {
         self.signal_second(Signal::SIGSTOP)
     }
 
-    /// Lets them go on.
+    /// Resumes the second region's processes with SIGCONT.
     ///
     /// # Errors
-    /// The system refuses.
+    /// Fails if the signal cannot be sent.
     pub fn resume_second(&self) -> Result<(), BenchError> {
         self.signal_second(Signal::SIGCONT)
     }
@@ -248,20 +246,18 @@ impl World {
         others.try_for_each(|node| node.signal(signal))
     }
 
-    /// All nodes.
     pub fn all(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// The first node.
     pub fn first(&mut self) -> &mut Node {
         &mut self.nodes[0]
     }
 
-    /// Ends it and removes what it stored.
+    /// Stops all nodes and deletes their data.
     ///
     /// # Errors
-    /// A node does not end.
+    /// Fails if a node does not stop.
     pub async fn end(self) -> Result<(), BenchError> {
         for node in self.nodes {
             node.end().await?;
@@ -287,12 +283,12 @@ impl Region {
     }
 }
 
-/// The name of one of the streams of [`World::create_many`].
+/// Returns the name of a stream created by [`MeridianCluster::create_idle_streams`].
 pub fn idle(number: u64) -> String {
     format!("idle-{number}")
 }
 
-/// Asks until it is refused no more: a region learns a moment later what happened in another.
+/// Retries `request` while it is rejected, because changes take a moment to reach other regions.
 async fn until_taken<T>(ask: impl AsyncFn() -> Result<T, SdkError>) -> Result<T, BenchError> {
     let begun = Instant::now();
     loop {

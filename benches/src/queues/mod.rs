@@ -1,6 +1,7 @@
-//! How many events a second workers take from a work queue and acknowledge, on one node; and from what JetStream and Kafka have for it.
+//! Measures the events per second that workers receive and acknowledge from a work queue on one node, compared with
+//! JetStream and Kafka.
 //!
-//! Flows in: which part of the sizes is wanted. Flows out: a table. Must never leave a server behind, nor count an event twice.
+//! A duplicate delivery fails the run.
 
 mod workers;
 
@@ -20,7 +21,7 @@ use crate::warm::WarmUp;
 
 const OURS: &str = "meridian";
 const NAMES: [&str; 3] = [OURS, "jetstream", "kafka"];
-/// What the others have for it, each in the setting that promises the same and in its quickest one.
+/// The equivalent features of JetStream and Kafka, each with matching guarantees and in its fastest configuration.
 static PEERS: [Peer; 4] = [
     Peer {
         name: "jetstream",
@@ -49,23 +50,23 @@ static PEERS: [Peer; 4] = [
 ];
 
 const STREAM: &str = "jobs";
-/// Published before each round, and handled in it.
+/// Events published before each round and processed during it.
 const EVENTS: u64 = 100_000;
-/// Rounds that count, once the system becomes no faster.
+/// Number of rounds measured after the warm-up.
 const COUNTED: u32 = 3;
 
 struct Peer {
     name: &'static str,
     what: &'static str,
     system: System,
-    /// Of a round: enough for some seconds.
+    /// Events per round, enough for a few seconds of work.
     events: u64,
 }
 
-/// Measures the figures of these names, or all, in a new folder. The page.
+/// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
 ///
 /// # Errors
-/// There is no such figure; or a system does not do what it should.
+/// Fails if a name is unknown or a server misbehaves.
 pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
     let is_wanted = |peer: &&Peer| only.is_empty() || only.iter().any(|name| name == peer.name);
     let systems: Vec<System> = PEERS.iter().filter(is_wanted).map(|peer| peer.system).collect();
@@ -86,7 +87,7 @@ pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String,
     Ok(figures.end())
 }
 
-/// Events that are taken and acknowledged a second, of those that were published before.
+/// Returns the events per second at which workers receive and acknowledge a backlog.
 async fn rate(bench: &Bench<'_>, system: System, events: u64) -> Result<f64, BenchError> {
     let sites = site::loopback(Place::Alone);
     let dir = bench.dir.to_path_buf();

@@ -1,4 +1,4 @@
-//! Workers of one queue, whichever system's.
+//! A common interface to the queue workers of Meridian, JetStream and Kafka.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,24 +12,24 @@ use crate::site::Site;
 use crate::tools::Tools;
 use crate::{jetstream, kafka, meridian};
 
-/// Of the queue's, and of the peers' groups.
+/// Name of the queue, JetStream consumer or Kafka share group.
 const QUEUE: &str = "workers";
 
 /// Connected workers.
 pub enum Workers {
-    /// By plain calls.
+    /// Raw gRPC clients.
     Meridian(Vec<meridian::Worker>),
-    /// NATS's client.
+    /// NATS clients.
     JetStream(Vec<jetstream::Worker>),
-    /// Kafka's client, in a process of its own.
+    /// Kafka's Java client, in a separate process.
     Kafka(Box<kafka::Workers>),
 }
 
 impl Workers {
-    /// Makes a stream and a queue of it, and connects its workers.
+    /// Creates a stream and a queue on it, and connects the workers.
     ///
     /// # Errors
-    /// The servers refuse.
+    /// Fails if the server rejects a request.
     pub async fn join(
         cluster: &Cluster,
         site: &Site,
@@ -51,10 +51,10 @@ impl Workers {
         })
     }
 
-    /// Has them handle so many events, which were published. How long it took.
+    /// Processes `events` already published events and returns the elapsed time.
     ///
     /// # Errors
-    /// One is lost, or comes twice.
+    /// Fails if an event is lost or duplicated.
     pub async fn handle(&mut self, events: u64) -> Result<Duration, BenchError> {
         let round = Arc::new(Round::of(events));
         match self {
@@ -71,10 +71,10 @@ impl Workers {
         Ok(round.took())
     }
 
-    /// Ends them.
+    /// Stops the workers.
     ///
     /// # Errors
-    /// Their process does not end.
+    /// Fails if their process does not exit.
     pub async fn end(self) -> Result<(), BenchError> {
         match self {
             Self::Meridian(_) | Self::JetStream(_) => Ok(()),
@@ -83,7 +83,7 @@ impl Workers {
     }
 }
 
-/// Each on a task of its own. The first that fails ends the others.
+/// Runs each future on its own task. The first failure aborts the others.
 async fn all<T: Send + 'static>(
     working: impl Iterator<Item = impl Future<Output = Result<T, BenchError>> + Send + 'static>,
 ) -> Result<Vec<T>, BenchError> {

@@ -1,25 +1,24 @@
-//! What a figure came to. Pure.
+//! Evaluates the recorded results against their targets.
 
 use crate::plan::{Bound, Figure, Measure, Row};
 use crate::record::{Outcome, Record};
 
-/// A figure, judged.
+/// The result of checking one target.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Judged {
-    /// The median of our turns.
+    /// Median of the evaluated case over all turns.
     pub ours: Option<f64>,
-    /// The median of theirs.
+    /// Median of the baseline case over all turns.
     pub theirs: Option<f64>,
-    /// Ours to theirs, how much more ours is, or ours where it stands by itself.
+    /// The ratio or difference of the medians, or `ours` if there is no baseline.
     pub value: Option<f64>,
-    /// The least and the most of turn by turn.
+    /// Minimum and maximum of the per-turn comparisons.
     pub range: Option<(f64, f64)>,
-    /// What it is to be.
     pub bound: Bound,
 }
 
 impl Judged {
-    /// Judges by what was recorded.
+    /// Evaluates `target` against the row's records.
     pub fn of(row: &Row, figure: &Figure, records: &[Record]) -> Self {
         let values = |case: &str| values(row, case, figure.measure, records);
         let ours = values(figure.ours);
@@ -45,7 +44,7 @@ impl Judged {
         Self { ours, theirs: theirs.flatten(), value, range: least.zip(most), bound: figure.bound }
     }
 
-    /// In a word.
+    /// Returns the text for the report's verdict column.
     pub fn verdict(&self) -> &'static str {
         match self.value {
             None => "NO FIGURE",
@@ -56,14 +55,14 @@ impl Judged {
     }
 }
 
-/// Turn by turn, of those that are figures.
+/// Returns the turn number and metric value of each valid turn of a case.
 pub fn values(row: &Row, case: &str, measure: Measure, records: &[Record]) -> Vec<(usize, f64)> {
     valid(row.name, case, records)
         .filter_map(|(turn, outcome)| Some((turn, value(measure, outcome)?)))
         .collect()
 }
 
-/// What is a figure of the load that it names.
+/// Returns the turn number and outcome of each turn that succeeded and is valid.
 pub fn valid<'a>(
     row: &'a str,
     case: &'a str,
@@ -75,7 +74,7 @@ pub fn valid<'a>(
     outcomes.filter(|(_, outcome)| outcome.invalid.is_none())
 }
 
-/// The middle one; of an even number the mean of the two in the middle.
+/// Returns the median. For an even count, this is the mean of the two middle values.
 pub fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;
@@ -86,7 +85,7 @@ pub fn median(mut values: Vec<f64>) -> Option<f64> {
     }
 }
 
-/// A measure of an outcome, in the unit of [`unit`].
+/// Extracts a metric from an outcome, in the unit that [`metric_label`] names.
 pub fn value(measure: Measure, outcome: &Outcome) -> Option<f64> {
     let cpu = outcome.usage.servers();
     let micros = |micros: u64| micros as f64 / 1000.0;
@@ -111,7 +110,7 @@ pub fn value(measure: Measure, outcome: &Outcome) -> Option<f64> {
     }
 }
 
-/// A measure in words, with its unit.
+/// Returns a metric's label, including its unit.
 pub const fn words(measure: Measure) -> &'static str {
     match measure {
         Measure::Rate => "events/s",
@@ -158,7 +157,7 @@ mod tests {
         let above = Judged::of(&row, &figure(Above(10.0)), &records);
         assert_eq!((above.value, above.range, above.verdict()), (Some(10.0), Some((0.0, 20.0)), "reached"));
         assert_eq!(Judged::of(&row, &figure(Above(9.9)), &records).verdict(), "MISSED");
-        // What is no figure does not count, and what has no pair is in no ratio of its turn.
+        // An invalid turn is ignored, and its unpaired counterpart yields no per-turn ratio.
         records.push(record("a", 4, 1000.0, true));
         records.push(record("b", 4, 10.0, false));
         assert_eq!(Judged::of(&row, &figure(AtLeast(2.0)), &records), judged);

@@ -1,4 +1,4 @@
-//! The page of results. Flows in: what was recorded. Flows out: Markdown. Pure; never a figure that was not measured.
+//! Renders the recorded results as a Markdown report.
 
 mod judged;
 mod pictures;
@@ -18,34 +18,30 @@ pub use pictures::Picture;
 
 use judged::{Judged, valid, value, words};
 
-/// Where pictures are, beside the page.
+/// Directory of the charts, relative to the report.
 pub const FOLDER: &str = "pictures";
-/// Above this, figures are those of a machine that had other things to do.
+/// A run is flagged as noisy if other processes used more than this many cores.
 const NOISY_CORES: f64 = 0.25;
 
-/// What a page is made of.
+/// The inputs of the Markdown report.
 #[derive(Clone, Copy, Debug)]
 pub struct Page<'a> {
-    /// What was to be measured.
     pub rows: &'a [Row],
-    /// For how long.
     pub spans: Spans,
-    /// Where, and of what.
     pub machine: &'a Machine,
-    /// This program's profile.
+    /// Cargo profile of this program.
     pub built: Profile,
-    /// The servers', if known.
+    /// Cargo profile of the server binary, if known.
     pub servers: Option<Profile>,
-    /// Before the rows and after them.
+    /// Machine limits measured before and after the rows.
     pub limits: &'a [Limits; 2],
-    /// What came of it.
     pub records: &'a [Record],
-    /// How long the last part of the run took.
+    /// Duration of this invocation, excluding earlier parts of a resumed run.
     pub seconds: f64,
 }
 
 impl Page<'_> {
-    /// As Markdown.
+    /// Renders the report as Markdown.
     pub fn render(&self) -> String {
         let mut text = String::from("# Meridian beside its peers\n\n");
         text += "Written by the program in this folder, never by hand. Servers, publishers and readers are processes on one\n";
@@ -72,7 +68,7 @@ impl Page<'_> {
         text
     }
 
-    /// Of which profile the figures are, marked where it is not the one to judge by.
+    /// Returns a warning unless both binaries are known to be release builds.
     fn profiles(&self) -> String {
         match (self.built, self.servers) {
             (Profile::Release, Some(Profile::Release)) => String::new(),
@@ -86,7 +82,7 @@ impl Page<'_> {
         }
     }
 
-    /// Said before any figure: a shared machine is worse in its tails than the same machine alone.
+    /// Returns a warning if the machine was shared, because that inflates tail latencies. It precedes all results.
     fn noise(&self) -> String {
         let outcomes = self.records.iter().filter_map(|record| record.result.as_ref().ok());
         let noisy = outcomes.filter(|outcome| outcome.usage.others > NOISY_CORES).count();
@@ -135,7 +131,7 @@ impl Page<'_> {
         text
     }
 
-    /// The most memory that any node of ours took in any row, and any of JetStream's at its defaults.
+    /// Compares the highest peak memory of any Meridian node in any row with that of JetStream at its defaults.
     fn memory_of_all(&self) -> Option<Vec<String>> {
         let most = |is_of: fn(System) -> bool| {
             let cases = self.rows.iter().flat_map(|row| row.cases.iter().map(move |case| (row.name, case)));
@@ -165,10 +161,10 @@ impl Page<'_> {
         )
     }
 
-    /// The pictures that go with it.
+    /// Draws the report's charts.
     ///
     /// # Errors
-    /// Drawing fails.
+    /// Fails if drawing fails.
     pub fn pictures(&self) -> Result<Vec<Picture>, BenchError> {
         pictures::draw(self.rows, self.records)
     }
@@ -224,7 +220,7 @@ impl Page<'_> {
         text + &table.end() + &self.ways()
     }
 
-    /// How Meridian wrote to that disk: it takes the way that it finds to be quicker.
+    /// Summarises the I/O modes that Meridian chose. It picks whichever is faster on the disk.
     fn ways(&self) -> String {
         let outcomes = self.records.iter().filter_map(|record| record.result.as_ref().ok());
         let mut ways: Vec<&str> = outcomes.filter_map(|outcome| outcome.way.as_deref()).collect();
@@ -278,7 +274,7 @@ impl Page<'_> {
         text
     }
 
-    /// What is no figure, and why.
+    /// Lists the row's failed and invalid turns and its notes.
     fn troubles(&self, row: &Row) -> String {
         let of_row = self.records.iter().filter(|record| record.row == row.name);
         let trouble = |record: &Record| {
@@ -308,7 +304,7 @@ fn to_reach(bound: Bound, is_ratio: bool) -> String {
     }
 }
 
-/// A ratio, or a difference, which has a sign.
+/// Formats a ratio, or a difference with its sign.
 fn compared(bound: Bound, value: f64) -> String {
     match bound {
         Bound::Above(_) => format!("{value:+.2}"),
@@ -316,7 +312,7 @@ fn compared(bound: Bound, value: f64) -> String {
     }
 }
 
-/// Three digits, or all of a large number.
+/// Formats about three significant digits, or all digits of a large number.
 fn number(value: f64) -> String {
     match value.abs() {
         size if size >= 1000.0 => count(value.round() as u64),
@@ -326,7 +322,7 @@ fn number(value: f64) -> String {
     }
 }
 
-/// The median, and where there are several the least and the most.
+/// Formats the median, followed by the range if there are several values.
 fn spread(values: Vec<f64>) -> String {
     let least = values.iter().copied().fold(f64::INFINITY, f64::min);
     let most = values.iter().copied().fold(0.0, f64::max);
@@ -338,7 +334,7 @@ fn spread(values: Vec<f64>) -> String {
     }
 }
 
-/// Each quantile, turn by turn put together.
+/// Formats p50, p99 and max, each aggregated over the turns.
 fn times_cell<'a>(times: impl Iterator<Item = &'a Quantiles>) -> String {
     let times: Vec<_> = times.collect();
     if times.is_empty() {

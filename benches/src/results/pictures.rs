@@ -1,4 +1,4 @@
-//! Pictures of what was recorded, as SVG. Pure.
+//! Draws SVG charts of the recorded results.
 
 use plotters::coord::ranged1d::ValueFormatter;
 use plotters::prelude::*;
@@ -14,7 +14,7 @@ const WIDTH: u32 = 900;
 const BAR: u32 = 26;
 const MARGIN: u32 = 20;
 const LABELS: u32 = 330;
-/// Ours, then each setting of each peer.
+/// Meridian's colour.
 const BLUE: RGBColor = RGBColor(31, 119, 180);
 const SHADES: [RGBColor; 5] = [
     RGBColor(31, 119, 180),
@@ -24,7 +24,7 @@ const SHADES: [RGBColor; 5] = [
     RGBColor(127, 127, 127),
 ];
 
-/// One colour for each system in all pictures; where a row compares Meridian with itself, one for each case.
+/// Returns a case's colour. Each system has a fixed one, except in rows that compare only Meridian cases.
 fn colour(row: &Row, at: usize) -> RGBColor {
     let is_alone = row.cases.iter().all(|case| matches!(case.system, System::Meridian(_)));
     match row.cases[at].system {
@@ -39,21 +39,19 @@ fn colour(row: &Row, at: usize) -> RGBColor {
     }
 }
 
-/// A picture.
+/// A rendered SVG chart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Picture {
-    /// The file's name, without its folder.
+    /// File name, without the directory.
     pub name: String,
-    /// What it shows.
     pub title: String,
-    /// SVG.
     pub text: String,
 }
 
-/// All that can be drawn of these rows.
+/// Draws every chart for which there are results.
 ///
 /// # Errors
-/// Drawing fails.
+/// Fails if drawing fails.
 pub fn draw(rows: &[Row], records: &[Record]) -> Result<Vec<Picture>, BenchError> {
     let is_growth = |row: &&Row| row.name.starts_with("growth-");
     let is_max = |row: &&Row| {
@@ -82,7 +80,7 @@ pub fn draw(rows: &[Row], records: &[Record]) -> Result<Vec<Picture>, BenchError
     Ok(pictures)
 }
 
-/// One bar a case, row by row; none if nothing was measured.
+/// Draws one bar per case, grouped by row. Returns `None` if nothing was measured.
 fn bars(
     name: &str,
     title: &str,
@@ -92,7 +90,7 @@ fn bars(
 ) -> Result<Option<Picture>, BenchError> {
     let mut bars = Vec::new();
     for row in rows {
-        // What a disk does alone is no number of events.
+        // Raw disk cases have no event rate.
         let cases = row.cases.iter().enumerate().filter(|(_, case)| matches!(case.work, Work::Publish(_)));
         for (at, case) in cases {
             let values =
@@ -123,7 +121,7 @@ fn bars(
     Ok(Some(Picture { name: format!("{name}.svg"), title: title.to_owned(), text }))
 }
 
-/// Latency by percentile: how long the acknowledgement took, and how long the way to the other region's reader.
+/// Draws ack latency and cross-region lag by percentile.
 fn curves(row: &Row, records: &[Record]) -> Result<Option<Picture>, BenchError> {
     let mut lines = Vec::new();
     for (at, case) in row.cases.iter().enumerate() {
@@ -179,7 +177,7 @@ fn curves(row: &Row, records: &[Record]) -> Result<Option<Picture>, BenchError> 
     Ok(Some(Picture { name: format!("{}.svg", row.name), title, text }))
 }
 
-/// The median of turns at each percentile, by the number of nines: 90 % is 1, 99 % is 2.
+/// Returns the median over turns at each percentile, with x in nines: 90 % is 1 and 99 % is 2.
 fn middle_curve(times: &[&Quantiles]) -> Vec<(f64, f64)> {
     let Some(first) = times.first() else { return Vec::new() };
     let at = |index: usize, percentile: f64| {
@@ -195,7 +193,7 @@ fn nines(percentile: f64) -> f64 {
     -(1.0 - percentile / 100.0).log10()
 }
 
-/// An axis of nines.
+/// A percentile axis that is linear in the number of nines.
 struct Nines(std::ops::Range<f64>);
 
 impl Ranged for Nines {
@@ -285,7 +283,7 @@ mod tests {
         assert!(!pictures[0].text.contains("two"), "what was not measured has no bar");
         assert!(pictures[2].text.contains("99.9 %") && pictures[2].text.contains("one ack"));
         assert_eq!(draw(&rows, &[]).unwrap(), []);
-        // An average of 100 percentiles would be none: the worst has no place on an axis of nines.
+        // The 100th percentile is omitted, because it is at infinity on the nines axis.
         assert_eq!(middle_curve(&[&outcome.ack.clone().unwrap()]).len(), 3);
     }
 }

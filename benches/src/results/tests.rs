@@ -1,4 +1,4 @@
-//! The page of made-up records.
+//! Tests the report with synthetic records.
 
 use super::*;
 use crate::plan::{Case, Figure, Place, Publish, Security, Shape, Sync, System, Work};

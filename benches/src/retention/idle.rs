@@ -1,4 +1,4 @@
-//! What a node does by itself beside 100,000 streams that keep their events for a week, with an event in each.
+//! Measures a node's background CPU use with 100,000 streams, each with one event and a week of retention.
 
 use std::time::Duration;
 

@@ -1,7 +1,9 @@
-//! The row `mirror-batched` where both regions write to files that were emptied before, in turns with JetStream, whose streams keep as much.
+//! Runs the `mirror-batched` row with both regions writing to recycled files, in alternation with JetStream at the same
+//! retention.
 //!
-//! A node uses emptied files again for as long as it fills others, and removes them seconds after that ends. So after some time at full speed the
-//! load goes on slowly until enough of them wait, and what counts goes into these.
+//! A node reuses recycled files only while it keeps filling files, and deletes them seconds after that stops. So a
+//! period at full speed is followed by a slow load until enough recycled files are waiting, and the measured load then
+//! writes to those.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -20,42 +22,43 @@ use crate::text::{count, mib};
 const ROW: &str = "mirror-batched";
 const STREAM: &str = "turned-over";
 const OURS: System = System::Meridian(Security::Off);
-/// What each region keeps of the stream.
+/// Bytes of the stream that each region retains.
 const KEPT: u64 = 512 << 20;
-/// `storage.file_bytes`, unless it is said otherwise.
+/// The default of `storage.file_bytes`.
 const FILE_BYTES: f64 = (64 << 20) as f64;
-/// By then every system drops as much as it takes. No more files are used again than were filled shortly before: after less time they may be too few.
+/// Long enough for every system to discard as much as it ingests. A node recycles at most as many files as it recently
+/// filled, so a shorter period may leave too few.
 const AT_FULL_SPEED: Duration = Duration::from_secs(32);
-/// Events a second that fill a file every three seconds. After five without one, those that wait are removed.
+/// Events per second that fill a file every three seconds. Recycled files are deleted after five seconds without a
+/// filled file.
 const SLOW: u64 = 20_000;
-/// Emptied files mostly wait to be used again within half a minute; a busy node looks for them every minute.
+/// Files are usually recycled within 30 seconds, but a busy node checks only once a minute.
 const WITHIN: Duration = Duration::from_secs(90);
-/// How often all of that is tried.
 const TRIES: usize = 3;
 
-/// What a case came to.
+/// The result of one case in one turn.
 struct Turn {
-    /// Events a second.
+    /// Events per second.
     rate: f64,
-    /// Files that both regions began to write to meanwhile.
+    /// Number of files that both regions started writing during the load.
     begun: u64,
-    /// Those of them that had been emptied before.
+    /// Number of started files that were recycled ones.
     reused: u64,
 }
 
-/// The files of a node's volume.
+/// File counts of a node's volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Files {
-    /// The number of the one that is written to. It rises by one with each.
+    /// Sequence number of the active file, which rises by one per file.
     last: u64,
-    /// Emptied, and not used again yet.
+    /// Files that are recycled but not yet reused.
     waiting: u64,
-    /// Emptied and used again since the node started.
+    /// Files reused since the node started.
     reused: u64,
 }
 
 pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, BenchError> {
-    // As `make bench` measures the row.
+    // Use the same timings as `make bench`.
     let bench = &Bench { spans: Spans::SHORT, ..*bench };
     let row = row()?;
     let (mut disks, mut turns) = (Vec::new(), Vec::new());
@@ -97,7 +100,7 @@ pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, Bench
     Ok(figures)
 }
 
-/// That row with nothing in it but events a second, ours and JetStream's.
+/// Returns the row, reduced to the event rates of Meridian and JetStream.
 fn row() -> Result<Row, BenchError> {
     let row = rows::all().into_iter().find(|row| row.name == ROW);
     let mut row = row.ok_or_else(|| BenchError::wrong(format!("there is no row {ROW}")))?;
@@ -132,8 +135,8 @@ async fn measure_case(bench: &Bench<'_>, case: &Case) -> Result<Turn, BenchError
     Ok(turn)
 }
 
-/// Publishes until the system is warm and drops as much as it takes, and in each region of ours enough files wait to be used again. How many events
-/// the stream has had then.
+/// Publishes until the system is warm, retention is in a steady state and each Meridian region has enough recycled
+/// files. Returns the stream's total event count.
 async fn turn_over(
     bench: &Bench<'_>,
     cluster: &Cluster,
@@ -152,7 +155,7 @@ async fn turn_over(
             bench.settle(cluster).await?;
             return Ok(had);
         }
-        // For what counts, and a second more.
+        // Enough files for the whole load plus one second.
         let seconds = (bench.spans.warm + bench.spans.counted).as_secs_f64() + 1.0;
         let needed = (rate * VALUE_BYTES as f64 * seconds / FILE_BYTES).ceil() as u64;
         let (slowly, begun) = (Publish { pace: Some(SLOW), ..load }, Instant::now());
@@ -167,7 +170,7 @@ async fn turn_over(
     Err(BenchError::wrong(format!("too few files wait to be used again: {found:?}")))
 }
 
-/// Of each region. A peer has none.
+/// Returns the file counts of each Meridian node, or nothing for other systems.
 async fn volumes(cluster: &Cluster) -> Result<Vec<Files>, BenchError> {
     let Cluster::Meridian(world) = cluster else { return Ok(Vec::new()) };
     let mut volumes = Vec::new();
@@ -179,7 +182,7 @@ async fn volumes(cluster: &Cluster) -> Result<Vec<Files>, BenchError> {
 }
 
 impl Files {
-    /// `emptied`: as many were, and are used again or wait for that.
+    /// `recycled` is the total number of recycled files, both reused and waiting.
     fn of(folder: &Path, emptied: u64) -> Result<Self, BenchError> {
         let (mut last, mut waiting) = (0_u64, 0);
         for entry in std::fs::read_dir(folder).map_err(io("read the volume's folder"))? {

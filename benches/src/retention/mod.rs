@@ -1,6 +1,6 @@
-//! What it costs to keep events for a time: each figure beside what the same disk, the same node without it, or a peer does.
+//! Measures the cost of retention against the raw disk, the same node without retention, or JetStream.
 //!
-//! Flows in: which part of the sizes is wanted. Flows out: a table. Must never leave a world behind, nor count what was not stored.
+//! Only stored events are counted, and every cluster is stopped afterwards.
 
 mod idle;
 mod mirror;
@@ -19,12 +19,12 @@ use crate::site::Site;
 
 const MIRROR: &str = "mirror";
 const NAMES: [&str; 5] = ["turnover", "settling", MIRROR, "idle", "start"];
-/// How many files of a volume were emptied and used again, or wait for that.
+/// Counts the volume files that were recycled, whether already reused or still waiting.
 const REUSED: &str = "meridian_volume_reused_files_total";
-/// The least that a node takes for `storage.file_bytes`.
+/// Smallest `storage.file_bytes` that a node accepts.
 const LEAST_FILE: f64 = 16.0;
 
-/// Small volumes have small files, and are looked at as often in relation to their size.
+/// Returns storage settings that scale the file size and retention check interval with the workload.
 fn settings(part: Part) -> String {
     if part.0 >= 1.0 {
         return String::new();
@@ -33,10 +33,10 @@ fn settings(part: Part) -> String {
     format!("\n[storage]\nfile_bytes = \"{file}MiB\"\nretention_check_every = \"{every}ms\"\n")
 }
 
-/// Measures the figures of these names, or all, in a new folder. The page.
+/// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
 ///
 /// # Errors
-/// There is no such figure; or a node does not do what it should.
+/// Fails if a name is unknown or a node misbehaves.
 pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
     let is_beside_a_peer = only.is_empty() || only.iter().any(|name| name == MIRROR);
     let peers: &[System] = if is_beside_a_peer { &[System::JetStream(Sync::Lazy)] } else { &[] };
@@ -56,20 +56,20 @@ pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String,
     Ok(figures.end())
 }
 
-/// One region of one node.
+/// Starts a single-node cluster.
 async fn world(bench: &Bench<'_>, part: Part) -> Result<World, BenchError> {
     let (sites, dir) = ([Site::loopback("us")], bench.dir.to_path_buf());
     let settings = settings(part);
     World::start_with(bench.tools.meridian(), Security::Off, Place::Alone, &sites, dir, &settings).await
 }
 
-/// What the volume's files take of the disk; those made ahead are none.
+/// Returns the disk space used by the volume's files, excluding preallocated ones.
 fn volume_bytes(data: &Path) -> Result<u64, BenchError> {
     use std::os::unix::fs::MetadataExt as _;
     let mut bytes = 0;
     for entry in std::fs::read_dir(data.join("volume")).map_err(io("read the volume's folder"))? {
         let entry = entry.map_err(io("read the volume's folder"))?;
-        // One that goes meanwhile takes nothing.
+        // Skip a file that is deleted concurrently.
         if entry.file_name().to_string_lossy().ends_with(".rounds")
             && let Ok(found) = entry.metadata()
         {

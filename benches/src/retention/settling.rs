@@ -1,4 +1,4 @@
-//! The time of an acknowledgement while files are settled, beside the same load a moment before.
+//! Compares ack latency while a deleted stream's files are being settled (compacted) with the same load just before.
 
 use std::time::Instant;
 
@@ -16,13 +16,13 @@ use crate::text::quantiles;
 const KEPT: &str = "kept";
 const DELETED: &str = "deleted";
 const PACED: &str = "paced";
-/// Of each of the two.
+/// Size of each of the retained and deleted streams.
 const STORED_GIB: f64 = 4.0;
-/// So that each file holds much of both.
+/// The two streams are filled alternately, so that every file holds much of both.
 const TURNS: u64 = 256;
 const RATE: u64 = 2_000;
 const DEAD: &str = "meridian_volume_dead_bytes";
-/// With less than a file's length of that, all is done.
+/// Settling is finished when less than one file's worth of dead bytes remains.
 const DONE: f64 = 64e6;
 const SETTLED: &str = "meridian_settled_files_total";
 
@@ -62,7 +62,7 @@ pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, Bench
         published.ack.quantiles().ok_or_else(|| BenchError::wrong("nothing was acknowledged"))
     };
     let (before, meanwhile) = (times(&before)?, times(&meanwhile)?);
-    // Or the load went on after all was done.
+    // If few dead bytes remain, settling finished before the load did.
     let note = if left > DONE { "to its end" } else { "NOT to its end: take larger sizes" };
     Ok(vec![Figure {
         what: format!("p99 of an acknowledgement while {settled} files are settled, {note}"),

@@ -1,4 +1,4 @@
-//! A start on a full volume, and one whose index is gone and has to be made anew, beside a file that is read once.
+//! Measures start-up on a full volume, with and without rebuilding the index, against one sequential file read.
 
 use std::time::Instant;
 
@@ -15,7 +15,7 @@ use crate::text::mib;
 
 const STREAM: &str = "stored";
 const STORED_GIB: f64 = 10.0;
-/// Enough of a file to know how fast the disk reads.
+/// File size that is enough to measure the disk's read speed.
 const READ_GIB: f64 = 2.0;
 
 pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, BenchError> {
@@ -38,7 +38,7 @@ pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, Bench
         let begun = Instant::now();
         world.first().start_again(bench.tools.meridian())?;
         world.first().until_ready_within(10 * PATIENCE).await?;
-        // What is read is served as it is applied.
+        // The node serves events while it is still replaying, so wait until it has all of them.
         while world.stored(0, STREAM).await? < events {
             if begun.elapsed() > 10 * PATIENCE {
                 return Err(BenchError::wrong("events are gone after a start"));

@@ -1,4 +1,4 @@
-//! A volume that is turned over ten times: how large it is in the end, how much was written for it, and how fast.
+//! Writes ten times the retention size to a volume and measures its final size, write amplification and throughput.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ const STREAM: &str = "turned-over";
 const LIVE_GIB: f64 = 1.0;
 const TURNS: u64 = 10;
 const BATCH: usize = 1_000_000;
-/// For so long a file that was released may still be read, and is there.
+/// Time for which a released file stays on disk for readers.
 const GRACE: Duration = Duration::from_secs(10);
 
 pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, BenchError> {
@@ -40,7 +40,7 @@ pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, Bench
     let bytes = (published.total * VALUE_BYTES as u64) as f64;
     let rate = bytes / published.last_ack.as_secs_f64();
 
-    // Until nothing has gone for as long as it takes to look three times, and to let files go after each.
+    // Wait until the volume has not shrunk for three retention checks and their grace periods.
     let world = cluster.meridian()?;
     let (quiet, begun) = ((part.time(10.0) + GRACE) * 3, Instant::now());
     let (mut held, mut since) = (u64::MAX, Instant::now());

@@ -1,4 +1,5 @@
-//! One world at a time on a machine: its namespaces and mounts have fixed names, and what it measures is time.
+//! A host-wide lock that allows one live cluster at a time, because namespaces and mounts have fixed names and the
+//! tests are timing-sensitive.
 
 use std::fs::{File, OpenOptions};
 use std::os::fd::AsFd as _;
@@ -11,18 +12,18 @@ use crate::net::Namespaces;
 use crate::trouble::{Context as _, Trouble};
 use crate::world::World;
 
-/// While this lives, no other world is made. The system lets go of it with the process, however that ends.
+/// Prevents other live clusters from starting. The kernel releases the lock when the process exits, even after a crash.
 #[derive(Debug)]
 pub struct Alone {
     _file: File,
 }
 
 impl Alone {
-    /// Waits for its turn, and removes what an interrupted run left: namespaces, mounts, loop devices and folders with our
-    /// prefix. Its nodes ended with it: they watch a pipe to it.
+    /// Acquires the lock and removes the namespaces, mounts, loop devices and directories of an interrupted run. That
+    /// run's nodes have already exited, because they watch a pipe to it.
     ///
     /// # Errors
-    /// Without root, as nothing here can be done without: [`Trouble::Skip`]; or something cannot be removed.
+    /// Returns [`ChaosError::Skip`] without root. Also fails if a leftover cannot be removed.
     pub fn wait() -> Result<Self, Trouble> {
         if !rustix::process::geteuid().is_root() {
             return Err(Trouble::Skip("namespaces, mounts and loop devices need root".to_owned()));

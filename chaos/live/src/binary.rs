@@ -1,20 +1,20 @@
-//! The binary under test: the one that `MERIDIAN_BIN` names, else the one beside this program, built if it is not there.
+//! Locates the binary under test: `MERIDIAN_BIN`, or else the one next to this program, which is built if missing.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::trouble::{Context as _, Trouble};
 
-/// The binary's path.
+/// Returns the path of the `meridian` binary.
 ///
 /// # Errors
-/// There is none and it cannot be built.
+/// Fails if it is missing and cannot be built.
 pub fn meridian() -> Result<PathBuf, Trouble> {
     if let Some(named) = std::env::var_os("MERIDIAN_BIN") {
         return Ok(named.into());
     }
     let own = std::env::current_exe().context("this program's own path")?;
-    // TARGET/PROFILE/NAME, or TARGET/PROFILE/deps/NAME-HASH for a test.
+    // The executable is TARGET/PROFILE/NAME, or TARGET/PROFILE/deps/NAME-HASH for a test.
     let folder = own.ancestors().skip(1).find(|folder| !folder.ends_with("deps"));
     let folder = folder.ok_or_else(|| Trouble::tool("this program lies in no build folder"))?;
     let binary = folder.join("meridian");
@@ -37,15 +37,15 @@ fn build(folder: &Path) -> Result<(), Trouble> {
     if built.success() { Ok(()) } else { Err(Trouble::tool(format!("the binary cannot be built ({built})"))) }
 }
 
-/// A name for the binary in a world's folder: a build that replaces it meanwhile changes nothing there.
+/// Hard-links the binary into `dir`, so that a concurrent rebuild does not affect the cluster.
 ///
 /// # Errors
-/// There is no binary.
+/// Fails if there is no binary.
 pub fn pinned(folder: &Path) -> Result<PathBuf, Trouble> {
     let (binary, pin) = (meridian()?, folder.join("meridian"));
     match std::fs::hard_link(&binary, &pin) {
         Ok(()) => Ok(pin),
-        // Another file system.
+        // Linking fails across file systems, so use the original.
         Err(_) => Ok(binary),
     }
 }

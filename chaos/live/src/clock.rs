@@ -1,18 +1,18 @@
-//! A clock that runs wrong: libfaketime between a node and the system's clock, steered by a file.
+//! Skews a node's wall clock with libfaketime, controlled through a file.
 
 use std::path::{Path, PathBuf};
 
 use crate::trouble::{Context as _, Trouble};
 
-/// Where Debian and its relatives put it.
+/// Install locations on Debian and its derivatives.
 const LIBRARIES: [&str; 3] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/faketime/libfaketimeMT.so.1",
 ];
 
-/// The wall clock of the processes that are started with its [`environment`](Clock::environment). Their monotonic clock
-/// stays right, as it does on a machine whose clock is stepped.
+/// The wall clock of processes started with its [`environment`](FakeClock::environment). Their monotonic clock is
+/// unaffected, as on a real machine whose clock is stepped.
 #[derive(Debug)]
 pub struct Clock {
     library: PathBuf,
@@ -20,10 +20,10 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// A clock that is right, steered by this file.
+    /// Creates a clock with no offset, controlled through `file`.
     ///
     /// # Errors
-    /// Without libfaketime: [`Trouble::Skip`].
+    /// Returns [`ChaosError::Skip`] without libfaketime.
     pub fn new(file: &Path) -> Result<Self, Trouble> {
         let library = LIBRARIES.iter().map(PathBuf::from).find(|path| path.exists());
         let library = library.ok_or_else(|| Trouble::Skip("this machine has no libfaketime".to_owned()))?;
@@ -32,18 +32,18 @@ impl Clock {
         Ok(this)
     }
 
-    /// So many seconds off from now on; within a second its processes see it.
+    /// Sets the offset from real time. Processes see it within a second.
     ///
     /// # Errors
-    /// The file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn step(&self, seconds: i64) -> Result<(), Trouble> {
-        // Replaced at once: a process that reads it meanwhile sees the one or the other.
+        // Replace the file atomically, so that readers see either the old or the new offset.
         let new = self.file.with_extension("new");
         std::fs::write(&new, format!("{seconds:+}\n")).context(new.display())?;
         std::fs::rename(&new, &self.file).context(self.file.display())
     }
 
-    /// What a process needs to live by this clock.
+    /// Returns the environment variables that make a process use this clock.
     pub fn environment(&self) -> Vec<(&'static str, PathBuf)> {
         vec![
             ("LD_PRELOAD", self.library.clone()),

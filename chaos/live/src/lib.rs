@@ -1,9 +1,8 @@
-//! Faults on real processes that no SIGKILL shows: of the network, the disk and the clock, and the laws over what was
-//! recorded meanwhile.
+//! Injects network, disk and clock faults into real node processes, and checks invariants over the recorded client
+//! history.
 //!
-//! Flows in: a list of scenarios. Flows out: a table of what was injected and what held. Must never touch the machine's
-//! own network, disks or clock: everything happens in namespaces, mounts and files of its own, found by a prefix and
-//! removed by the next run if this one is interrupted.
+//! The host's own network, disks and clock are never touched. Everything runs in dedicated namespaces, mounts and files
+//! with a common prefix, so that the next run can remove what an interrupted run left behind.
 
 mod alone;
 pub mod binary;

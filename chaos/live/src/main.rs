@@ -1,4 +1,4 @@
-//! `meridian-chaos-live`: lists and runs the scenarios. Exit code 0: all is well; 1: a law was broken; 2: it cannot run.
+//! Lists and runs the chaos scenarios. Exits with 0 on success, 1 if a scenario failed, and 2 if it cannot run.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -79,7 +79,7 @@ fn chosen(names: &[String]) -> Result<Vec<Scenario>, Trouble> {
     Ok(all.into_iter().filter(wanted).collect())
 }
 
-/// Whether all is well.
+/// Runs each scenario `times` times and returns whether none failed.
 fn run(
     scenarios: &[Scenario],
     mut state: State,
@@ -88,7 +88,7 @@ fn run(
     short: bool,
 ) -> Result<bool, Trouble> {
     if (1..=times).all(|time| scenarios.iter().all(|scenario| state.has(scenario.name, time))) {
-        // That run came to its end: this is another.
+        // The previous run is complete, so start a new one.
         state = state.anew()?;
     }
     for time in 1..=times {

@@ -1,4 +1,4 @@
-//! The machine's own programs (`ip`, `nft`, `losetup`, …): run to the end, with what they said when they fail.
+//! Runs system programs such as `ip`, `nft` and `losetup`, and includes their stderr in errors.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -6,26 +6,26 @@ use std::process::{Command, Stdio};
 
 use crate::trouble::{Context as _, Trouble};
 
-/// Where the system's programs lie, also for those whose `PATH` lacks the sbin folders.
+/// Searched instead of `PATH`, which may lack the sbin directories.
 const FOLDERS: [&str; 6] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/local/sbin", "/usr/local/bin"];
 
-/// The path of a program, if the machine has it.
+/// Returns the path of a program, if it is installed.
 pub fn program(name: &str) -> Option<PathBuf> {
     FOLDERS.iter().map(|folder| Path::new(folder).join(name)).find(|path| path.exists())
 }
 
-/// Runs a program to its end and gives what it printed.
+/// Runs a program to completion and returns its stdout.
 ///
 /// # Errors
-/// The machine lacks it ([`Trouble::Skip`]), or it fails.
+/// Returns [`ChaosError::Skip`] if the program is not installed, and an error if it fails.
 pub fn run(name: &str, arguments: &[&str]) -> Result<String, Trouble> {
     run_with_input(name, arguments, "")
 }
 
-/// As [`run`], with a text on its stdin.
+/// Like [`run`], but writes `input` to the program's stdin.
 ///
 /// # Errors
-/// As [`run`].
+/// See [`run`].
 pub fn run_with_input(name: &str, arguments: &[&str], input: &str) -> Result<String, Trouble> {
     let path = program(name).ok_or_else(|| Trouble::Skip(format!("this machine has no `{name}`")))?;
     let what = || format!("{name} {}", arguments.join(" "));
@@ -37,7 +37,7 @@ pub fn run_with_input(name: &str, arguments: &[&str], input: &str) -> Result<Str
         .spawn()
         .context(what())?;
     if let Some(mut stdin) = child.stdin.take() {
-        // A program that reads nothing may be gone already; its status says what is wrong.
+        // The program may have exited without reading. Its exit status reports any problem.
         let _ = stdin.write_all(input.as_bytes());
     }
     let ended = child.wait_with_output().context(what())?;

@@ -1,18 +1,18 @@
-//! What cannot run here is said and counted, never passed over in silence.
+//! Reports tests that cannot run on this host, so that they are never skipped silently.
 
 use std::io::Write as _;
 
 use crate::trouble::Trouble;
 
-/// Says a line on stderr, past the capture of cargo's test harness.
+/// Prints a line to stderr, bypassing the test harness's output capture.
 pub fn say(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-/// For tests: what there is, or none with a `SKIPPED` line where the machine lacks something.
+/// Unwraps `result`, or prints a `SKIPPED` line and returns `None` if the host lacks a prerequisite.
 ///
 /// # Panics
-/// Anything else went wrong, or `CI=true`, where nothing is skipped.
+/// Panics on any other error, and on a skip when `CI=true`.
 pub fn or_skip<T>(test: &str, result: Result<T, Trouble>) -> Option<T> {
     match result {
         Ok(value) => Some(value),

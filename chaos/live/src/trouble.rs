@@ -1,40 +1,38 @@
-//! Why a scenario did not end well: one type, because the runner's table needs to know only three kinds.
+//! The error type of the chaos harness. Its three variants are all that the runner needs to distinguish.
 
 use std::fmt;
 use std::io;
 
-/// What ended a scenario early, or a tool's failure.
+/// An error that ends a scenario early.
 #[derive(Debug, thiserror::Error)]
 pub enum Trouble {
-    /// The machine lacks something: root, a program, a feature of the kernel. Counted, never hidden.
+    /// The host lacks root, a program or a kernel feature. Skips are always reported.
     #[error("{0}")]
     Skip(String),
-    /// A tool could not do its work: says nothing about the product.
+    /// The harness itself failed, which says nothing about Meridian.
     #[error("{0}")]
     Tool(String),
-    /// The product broke a promise.
+    /// Meridian violated a guarantee.
     #[error("{0}")]
     Broken(String),
 }
 
 impl Trouble {
-    /// A tool's failure, in words.
     pub fn tool(what: impl fmt::Display) -> Self {
         Self::Tool(what.to_string())
     }
 
-    /// A broken promise, in words.
     pub fn broken(what: impl fmt::Display) -> Self {
         Self::Broken(what.to_string())
     }
 }
 
-/// Says what was tried when a tool's call fails.
+/// Adds context to an error of the harness.
 pub trait Context<T> {
-    /// With what was tried before the reason.
+    /// Prefixes the error with the action that failed.
     ///
     /// # Errors
-    /// [`Trouble::Tool`]
+    /// Returns [`ChaosError::Tool`].
     fn context(self, what: impl fmt::Display) -> Result<T, Trouble>;
 }
 

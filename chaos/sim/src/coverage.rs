@@ -1,40 +1,38 @@
-//! How often each fault and each branch of the cores occurred, so that a run shows that it tested.
+//! Counts how often each fault and each branch of the cores occurred, to show what a run exercised.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-/// Counts by name. Names are `kind: what`.
+/// Counters by name. Names have the form `kind: description`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
     counts: BTreeMap<Cow<'static, str>, u64>,
 }
 
 impl Coverage {
-    /// One more.
+    /// Increments a counter.
     pub fn met(&mut self, what: impl Into<Cow<'static, str>>) {
         self.add(what, 1);
     }
 
-    /// So many more.
     pub fn add(&mut self, what: impl Into<Cow<'static, str>>, times: u64) {
         if times > 0 {
             *self.counts.entry(what.into()).or_default() += times;
         }
     }
 
-    /// How often.
     pub fn of(&self, what: &str) -> u64 {
         self.counts.get(what).copied().unwrap_or(0)
     }
 
-    /// Sums over histories.
+    /// Adds the counters of another history.
     pub fn merge(&mut self, other: &Self) {
         for (what, times) in &other.counts {
             self.add(what.clone(), *times);
         }
     }
 
-    /// By name.
+    /// Iterates over the counters in name order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, u64)> {
         self.counts.iter().map(|(name, times)| (name.as_ref(), *times))
     }

@@ -1,4 +1,4 @@
-//! One shard in one process: the real replica, and what `shard/src/task.rs` keeps beside it.
+//! One shard in one simulated process: the production replica, plus the state that the shard task keeps around it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,34 +7,34 @@ use meridian_shard::{CopyFault, Home, LogPoint, Publish, Replica, ReplicaSet, Re
 use meridian_storage::{Chain, Entry, Frame, FrameEffects};
 use meridian_types::{Hlc, LeaderEpoch, NodeId, Seq, ShardId};
 
-/// A frame between the log's end and the index.
+/// A frame that is appended to the log but not yet applied to the index.
 pub struct Unapplied {
     pub effects: FrameEffects,
     pub flushed: bool,
 }
 
-/// A follower that is fed.
+/// The leader's replication state for one follower.
 #[derive(Clone, Copy, Debug)]
 pub struct Pump {
     pub epoch: LeaderEpoch,
     /// The next frame to send.
     pub next: Seq,
-    /// The committed mark that was told last.
+    /// Last committed mark sent to the follower.
     pub told: Seq,
-    /// The connection that it goes over, and dies with.
+    /// Connection that carries the feed. The feed ends when it closes.
     pub connection: u64,
-    /// A look at it is scheduled.
+    /// Whether a send is already scheduled.
     pub awake: bool,
 }
 
-/// Who waits for an answer of the replica.
+/// A request that waits for the replica's response.
 #[derive(Clone, Debug)]
 pub enum Waiting {
-    /// A client's try.
+    /// One publish attempt by a client.
     Publish { client: usize, ticket: u64, publish: Box<Publish> },
-    /// A linearizable read, and what was acknowledged before it began.
+    /// A linearizable read, with the highest seq acknowledged before it started.
     Read { acknowledged: Seq },
-    /// A source that would say that nobody has more than it, and is not believed before a majority confirms it.
+    /// A mirror fetch beyond the source's log end. The source rejects it only after a majority confirms its leadership.
     Confirm { connection: u64, from: Seq, chain_before: Chain },
 }
 
@@ -43,44 +43,44 @@ pub struct Host {
     pub home: Home,
     pub replica: Replica,
     pub unapplied: VecDeque<Unapplied>,
-    /// The replica's log as its effects made it, for the checkers: frame n at n − 1.
+    /// The replica's log as built from its effects, for the checkers. Frame n is at index n − 1.
     pub view: Vec<Frame>,
     pub to_submit: Vec<Entry>,
-    /// How far the volume was told that the log is applied, and that it is about to be told more.
+    /// Last applied mark submitted to the volume.
     pub marked: Seq,
     pub marking: bool,
     pub totals: Totals,
     pub applied_hlc: Hlc,
     pub fault: Option<CopyFault>,
-    /// Who asked for promises.
+    /// Unanswered fences, each with its epoch and sender.
     pub fences: Vec<(LeaderEpoch, NodeId)>,
     pub answers: BTreeMap<RequestId, Waiting>,
     pub pumps: BTreeMap<NodeId, Pump>,
-    /// The set of its last leadership.
+    /// Replica set of this replica's latest leadership.
     pub set: Option<ReplicaSet>,
-    /// How far it was seen to count each node's flushes, and in which leadership.
+    /// The last observed leader epoch, and the flushed seq that the leader counted for each node in it.
     pub counted: (LeaderEpoch, BTreeMap<NodeId, Seq>),
-    /// How far its committed mark was looked at.
+    /// Committed mark up to which the checkers have run.
     pub seen: Seq,
-    /// Its link is about to be told how it is.
+    /// Whether a progress report to the link is scheduled.
     pub showing: bool,
-    /// Placement is being asked what it has begun.
+    /// Whether a query for the latest epoch started by placement is in flight.
     pub asking: bool,
-    /// Of a past incarnation: what was not applied goes from there on.
+    /// For a past incarnation's shard, the seq from which unapplied frames are discarded.
     pub gives_up: Option<Seq>,
-    /// How far the volume says that it was applied.
+    /// Applied mark recovered from the volume.
     pub was_applied: Seq,
-    /// Frames that wait for a checkpoint before them, and whether they are about to be looked at.
+    /// Frames buffered until the checkpoint before them can be applied.
     pub behind: Behind,
     pub going_on: bool,
-    /// Frames were dropped here, or left out: the last that was left out.
+    /// Whether any frames were deleted or skipped on this replica.
     pub has_dropped: bool,
     pub skipped: Seq,
     pub is_past: bool,
 }
 
 impl Host {
-    /// Has the volume told how far the log is applied.
+    /// Queues an applied mark for the volume, if it has advanced.
     pub fn mark(&mut self, shard: ShardId) {
         let through = self.replica.marks().applied;
         if through > self.marked {
@@ -94,7 +94,7 @@ impl Host {
         Some(LogPoint { seq, epoch: header.log_epoch, chain: header.chain })
     }
 
-    /// Frames from `from` on, as followers are fed.
+    /// Returns up to `max` frames starting at `from`, for sending to a follower.
     pub fn log_from(&self, from: Seq, max: usize) -> Vec<Frame> {
         let skip = usize::try_from(from.0.saturating_sub(1)).unwrap_or(usize::MAX);
         self.view.iter().skip(skip).take(max).cloned().collect()

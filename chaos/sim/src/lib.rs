@@ -1,8 +1,8 @@
-//! A deterministic simulation of Meridian's pure cores that tries to break them.
+//! A deterministic simulation that injects faults into Meridian's pure cores and checks their invariants.
 //!
-//! In: a seed. Out: a trace, what was met on the way, and the law that was broken, if any. The cores are the real ones;
-//! everything that they meet comes from the seed. Must never read a clock, start a thread within a history, or let a
-//! checker ask a core what it should know by itself.
+//! A seed produces a trace, coverage counts and the violated invariant, if any. The cores are the production code; all
+//! their inputs derive from the seed. The simulation must not read a clock or start a thread within a history, and a
+//! checker must not ask a core for anything that it should track independently.
 
 pub mod check;
 pub mod coverage;

@@ -1,4 +1,4 @@
-//! `run`, `replay` and `mutants`.
+//! The simulator's command line: `run`, `replay` and `mutants`.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write as _};
@@ -65,7 +65,7 @@ enum Command {
     },
 }
 
-/// Leaves room for any number of seeds above it.
+/// Returns a random 48-bit seed, so that a range of seeds starting at it cannot overflow.
 fn random_seed() -> u64 {
     RandomState::new().hash_one(()) >> 16
 }
@@ -94,7 +94,7 @@ fn main() -> ExitCode {
 fn mutant_of(name: Option<&str>) -> Option<Mutant> {
     let name = name?;
     let found = Mutant::ALL.into_iter().find(|mutant| format!("{mutant:?}") == name);
-    Some(found.unwrap_or_else(|| panic!("no mutant is called {name}: {:?}", Mutant::ALL)))
+    Some(found.unwrap_or_else(|| panic!("unknown mutant {name}, expected one of {:?}", Mutant::ALL)))
 }
 
 fn many(seeds: u64, from: u64, jobs: usize, minutes: Option<u64>, mutant: Option<Mutant>) -> ExitCode {
@@ -153,7 +153,7 @@ fn replay(seed: u64, trace: bool, mutant: Option<Mutant>) -> ExitCode {
     let outcome = run::history(seed, mutant, trace);
     let mut out = io::stdout().lock();
     for line in &outcome.lines {
-        // Whoever reads on has seen enough, as `head` has.
+        // The reader closed the pipe, as `head` does.
         if writeln!(out, "{line}").is_err() {
             return ExitCode::FAILURE;
         }

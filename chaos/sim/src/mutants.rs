@@ -1,25 +1,24 @@
-//! Whether the checkers bite: each fault of `meridian_types::mutant` in turn, until the checker of the law that it breaks
-//! catches it.
+//! Tests the checkers: enables each bug in `meridian_types::mutant` in turn, until the checker of the invariant that it
+//! violates catches it.
 
 use meridian_types::mutant::Mutant;
 
 use crate::check::{Breach, Law};
 use crate::run;
 
-/// What became of a mutant.
+/// The result of searching for a seed that catches a mutant.
 #[derive(Clone, Debug)]
 pub struct Caught {
-    /// Which.
     pub mutant: Mutant,
-    /// The first seed in which the checker of its law caught it, and which breaks nothing without it; and how.
+    /// First seed in which the expected checker caught the mutant and which passes without it, with the violation.
     pub by: Option<(u64, Breach)>,
-    /// In how many seeds before another checker was first: what is wrong often shows in more than one way.
+    /// Number of earlier seeds in which another checker failed first. One bug often violates several invariants.
     pub others: usize,
-    /// How many seeds were tried.
+    /// Number of seeds tried.
     pub tried: u64,
 }
 
-/// The law that a mutant breaks, and whose checker is to catch it.
+/// Returns the invariant that a mutant violates, whose checker must catch it.
 pub fn law(mutant: Mutant) -> Law {
     match mutant {
         Mutant::AckBeforeFlush
@@ -58,7 +57,7 @@ pub fn law(mutant: Mutant) -> Law {
     }
 }
 
-/// Tries seeds from `from` on.
+/// Runs up to `seeds` seeds starting at `from`, until one catches the mutant.
 pub fn catch(mutant: Mutant, from: u64, seeds: u64, jobs: usize) -> Caught {
     let mut first: Option<(u64, Breach)> = None;
     let mut others = Vec::new();
@@ -67,7 +66,7 @@ pub fn catch(mutant: Mutant, from: u64, seeds: u64, jobs: usize) -> Caught {
             Some(breach) if breach.law != law(mutant) => others.push(outcome.seed),
             Some(breach)
                 if first.as_ref().is_none_or(|(seed, _)| outcome.seed < *seed)
-                    // Nothing is shown by a seed that fails as it is.
+                    // A seed that also fails without the mutant proves nothing.
                     && run::history(outcome.seed, None, false).breach.is_none() =>
             {
                 first = Some((outcome.seed, breach));

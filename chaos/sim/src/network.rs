@@ -1,45 +1,45 @@
-//! The network between nodes: one connection a pair, which is cut in one direction or both, or reset.
+//! The simulated network. Each pair of nodes has one connection, which can be reset or cut in either direction.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_types::NodeId;
 
-/// Which ways are open.
+/// Tracks the cuts and connections between nodes.
 #[derive(Debug, Default)]
 pub struct Network {
-    /// Cut in this direction, and how often.
+    /// Number of active cuts in each direction.
     cuts: BTreeMap<(NodeId, NodeId), u32>,
-    /// The number of the connection of a pair, the lower node first.
+    /// Current connection ID of each pair, lower node first.
     connections: BTreeMap<(NodeId, NodeId), u64>,
     next: u64,
-    /// When the last message of each direction arrives, for those that keep their order.
+    /// Arrival time of the last ordered message in each direction.
     arrivals: BTreeMap<(NodeId, NodeId, bool), u64>,
-    /// Pairs that have been reset and not connected again.
+    /// Pairs that were reset and have not reconnected.
     pub down: BTreeSet<(NodeId, NodeId)>,
 }
 
-/// A pair, the lower node first.
+/// Orders a pair with the lower node first.
 pub fn pair(a: NodeId, b: NodeId) -> (NodeId, NodeId) {
     (a.min(b), a.max(b))
 }
 
 impl Network {
-    /// Whether what `from` sends reaches `to`.
+    /// Returns whether messages from `from` reach `to`.
     pub fn is_open(&self, from: NodeId, to: NodeId) -> bool {
         from == to || !self.cuts.contains_key(&(from, to))
     }
 
-    /// Whether both ways are open.
+    /// Returns whether both directions are open.
     pub fn is_connected(&self, a: NodeId, b: NodeId) -> bool {
         self.is_open(a, b) && self.is_open(b, a)
     }
 
-    /// The connection of a pair.
+    /// Returns the pair's current connection ID.
     pub fn connection(&self, a: NodeId, b: NodeId) -> u64 {
         self.connections.get(&pair(a, b)).copied().unwrap_or(0)
     }
 
-    /// Ends the connection of a pair; a new one takes its number.
+    /// Closes a pair's connection and returns the ID of its replacement.
     pub fn reset(&mut self, a: NodeId, b: NodeId) -> u64 {
         self.next += 1;
         self.connections.insert(pair(a, b), self.next);
@@ -64,8 +64,8 @@ impl Network {
         std::mem::take(&mut self.cuts).into_keys().collect()
     }
 
-    /// When a message that takes so long arrives; after those before it. `reorder`: short words pass each other, and what
-    /// is fed has a stream of its own, which keeps its order.
+    /// Returns a message's arrival time: `earliest`, or later if needed to preserve order. With `reorder`, control
+    /// messages may overtake each other, while replication uses its own ordered stream.
     pub fn arrival(&mut self, from: NodeId, to: NodeId, at: u64, reorder: bool, fed: bool) -> u64 {
         if reorder && !fed {
             return at;

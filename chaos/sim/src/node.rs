@@ -1,4 +1,4 @@
-//! A node: what outlives its process, and the process.
+//! A simulated node: its persistent state and its running process.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -27,46 +27,45 @@ use crate::host::{Host, Unapplied};
 use crate::queue::Queue;
 use crate::settler::Settler;
 
-/// How many idempotent producers a shard keeps in memory: few, so that the index is asked.
+/// Number of idempotent producers that a shard caches. Small, so that lookups reach the index.
 const PRODUCERS: usize = 3;
-/// The cluster.
 pub const CLUSTER: ClusterUuid = ClusterUuid(Uuid::from_u128(7));
 
-/// A node.
+/// The state of a node that survives process restarts.
 pub struct Node {
     pub id: NodeId,
-    /// Its region, by place.
+    /// Index of the node's region.
     pub region: usize,
     pub disk: SimDisk,
     pub kv: Arc<MemoryKeyValue>,
     pub boot: u64,
-    /// How far its clock is off, in milliseconds.
+    /// Clock skew in milliseconds.
     pub skew: i64,
-    /// What its disk has synced, for the checkers.
+    /// Model of the logs synced to this node's disk, for the checkers.
     pub stored: BTreeMap<ShardId, StoredLog>,
-    /// What it has applied of its region's placement, and how many commands that is.
+    /// The node's view of its region's placement, after `placement_applied` commands.
     pub placement: Placement,
     pub applied: usize,
-    /// The same of the catalog.
+    /// The node's view of the catalog, after `catalog_applied` commands.
     pub catalog: Catalog,
     pub learnt: usize,
-    /// What its process writes as, and the placement group that it takes part in.
+    /// Origin under which the node's process writes.
     pub home: Origin,
     pub group: usize,
     pub process: Option<Process>,
-    /// As `stored`, with the round that was being written when the process ended.
+    /// Like `stored`, but including the round that was being written when the process stopped.
     pub in_flight: BTreeMap<ShardId, StoredLog>,
-    /// It stands still until then.
+    /// Time until which the process is paused.
     pub frozen_until: u64,
-    /// Its disk has no room for another file.
+    /// Whether the disk has no space for another file.
     pub full: bool,
-    /// Bits have flipped on its disk.
+    /// Whether bits have been flipped on the disk.
     pub flipped: bool,
-    /// The last round that it has synced: a whole header that proves all before it.
+    /// Last synced round. Its intact header proves that all earlier rounds were synced.
     pub proven: u64,
 }
 
-/// A process.
+/// The state of a node that is lost when its process stops.
 pub struct Process {
     pub life: u64,
     pub boot: Boot,
@@ -76,32 +75,32 @@ pub struct Process {
     pub hosts: BTreeMap<ShardId, Host>,
     pub queue: Queue,
     pub round_due: bool,
-    /// What it does about its files, where not everything is kept.
+    /// Progress of file settling, used when retention is enabled.
     pub settler: Settler,
-    /// What it is writing beside the queue.
+    /// An entry being written outside the queue.
     pub aside: Option<Entry>,
     pub next_request: u64,
-    /// Links into this region, by the place of the source region.
+    /// Incoming links, by source region index.
     pub links: BTreeMap<usize, SinkLink>,
-    /// Mirrors that read here, by connection.
+    /// Sessions of mirrors that read from this node, by connection ID.
     pub sessions: BTreeMap<u64, Session>,
     pub board: DurableBoard,
-    /// What each node said last, and when: for a driver that begins here.
+    /// Each node's last heartbeat and its arrival time, used to initialise a driver that starts here.
     pub heard: BTreeMap<NodeId, (Heartbeat, Timestamp)>,
-    /// What is to be synced before the process goes on with something.
+    /// Delivery time of the latest sync notification, which keeps notifications in order.
     pub synced_at: u64,
-    /// Damage hides what the volume held: a shard of which nothing was found may have been there.
+    /// Whether damage hides part of the volume, so that a shard with no recovered frames may have had some.
     pub hidden: bool,
 }
 
-/// The copy's end of a link.
+/// The mirror's end of a link.
 pub struct SinkLink {
     pub core: Connections,
-    /// Those that are open.
+    /// Open connections, with their simulated connection IDs.
     pub open: BTreeMap<ConnectionId, u64>,
-    /// Connections that are being opened, and which attempt counts.
+    /// Connections being opened, with the ID of the current attempt.
     pub opening: BTreeMap<NodeId, u64>,
-    /// At the main connection.
+    /// Number of attempts to open the main connection.
     pub attempts: u32,
 }
 
@@ -113,11 +112,11 @@ pub struct Session {
 }
 
 impl Node {
-    /// A node with an empty disk.
+    /// Creates a node with an empty disk.
     pub fn new(id: NodeId, region: usize, seed: u64, (catalog, learnt): (Catalog, usize)) -> Self {
         let disk = SimDisk::new(seed ^ (u64::from(id.0) << 40));
         let uuid = disk_uuid(id);
-        DiskIdentity::format_as(&disk, CLUSTER, id, uuid, [7; 16]).expect("an empty disk");
+        DiskIdentity::format_as(&disk, CLUSTER, id, uuid, [7; 16]).expect("an empty disk can be formatted");
         Self {
             id,
             region,
@@ -145,10 +144,10 @@ impl Node {
         self.process.is_some()
     }
 
-    /// Starts a process, as `host.rs::open` does; `shards`: those that every node opens.
+    /// Starts a process the way the production shard host opens. `shards` lists the shards that every node opens.
     ///
     /// # Errors
-    /// Why it does not start, which on a sound disk is a breach.
+    /// The reason why startup failed. On an undamaged disk this is a violation.
     pub(crate) fn start(
         &mut self,
         life: u64,
@@ -161,7 +160,8 @@ impl Node {
         let index = Arc::new(Index::open(self.kv.clone()).map_err(|e| e.to_string())?);
         let applied = |shard| index.applied(shard).ok().flatten().map_or(Seq::ZERO, |mark| mark.seq);
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
-        // What is damaged in files that are passed comes out when it is read, and here not everything is.
+        // Damage in skipped files is only detected on read, and the simulation does not read everything, so a damaged
+        // disk is replayed in full.
         let replay_point = ReplayPoint::of(&index).map_err(|e| e.to_string())?.filter(|_| !self.flipped);
         let (volume, recovered) = Volume::open_at(disk, config, replay_point.as_ref(), &applied)
             .map_err(|e: VolumeError| e.to_string())?;
@@ -206,19 +206,19 @@ impl Node {
     }
 }
 
-/// What a start found.
+/// The result of recovery at startup.
 pub struct Started {
     pub recovered: Recovered,
     pub replayed: u64,
 }
 
-/// A node's disk.
+/// Returns the UUID of a node's disk.
 pub fn disk_uuid(id: NodeId) -> DiskUuid {
     DiskUuid(Uuid::from_u128(u128::from(id.0) + 1_000))
 }
 
 impl Process {
-    /// Opens a shard that nothing is held of.
+    /// Returns a shard's host, creating an empty one if needed.
     pub fn ensure(&mut self, me: NodeId, id: ShardId, home: Origin) -> &mut Host {
         let (boot, hidden) = (self.boot, self.hidden);
         self.hosts.entry(id).or_insert_with(|| {
@@ -263,7 +263,7 @@ impl Process {
         for (seq, place) in std::mem::take(&mut opening.replay) {
             let frame = self.volume.reader().read_expecting(place, id, seq).map_err(|e| error(&e))?;
             if frame.header.kind == FrameKind::Checkpoint {
-                // As `host.rs::start`: all before it was applied when it was taken.
+                // As in production startup: all earlier frames had been applied when the checkpoint was accepted.
                 let before: Vec<FrameEffects> = host.unapplied.drain(..).map(|frame| frame.effects).collect();
                 self.index.apply(id, &before).map_err(|e| error(&e))?;
                 let run = Dropped::of(&frame).map_err(|e| error(&e))?;
@@ -301,7 +301,7 @@ impl Process {
         Ok((host, replayed))
     }
 
-    /// Where events are dropped: what a shard's lanes offer lies where its log has it.
+    /// Checks that the lane index and the log index agree on each frame's location. Used when retention deletes events.
     fn check_lanes(&self, id: ShardId) -> Result<(), Box<dyn std::error::Error>> {
         let places: BTreeMap<Seq, Place> = self.index.places(id, Seq(1), usize::MAX)?.into_iter().collect();
         for (lane, state) in self.index.all_lanes()?.into_iter().filter(|(_, state)| state.shard == id) {
@@ -318,7 +318,7 @@ impl Process {
         Ok(())
     }
 
-    /// A shard as the index has it.
+    /// Builds a shard's host from the index alone.
     fn indexed(
         &self,
         me: NodeId,
@@ -342,8 +342,8 @@ impl Process {
         Ok(Host { totals, applied_hlc, ..host(id, home, replica) })
     }
 
-    /// The applied part of a log, for the checkers. What cannot be read must be what recovery has found damaged; there they
-    /// know what was stored, as they do where frames were dropped: whether any were.
+    /// Reads the applied part of a log for the checkers, and returns whether any frames were deleted. Only frames that
+    /// recovery found damaged may be unreadable. Damaged and deleted frames are filled in from the checkers' models.
     fn applied_log(
         &self,
         id: ShardId,
@@ -351,7 +351,7 @@ impl Process {
         opening: &Opening,
         (stored, laws): (Option<&StoredLog>, &Laws),
     ) -> Result<(Vec<Frame>, bool), String> {
-        // A reader of its own: what it finds is not what the process knows.
+        // Use a separate reader, so that damage found here stays unknown to the process.
         let reader = Reader::new(self.index.clone(), self.volume.reader());
         let (mut view, mut has_dropped, mut from) = (Vec::new(), false, Seq(1));
         while from <= applied {
@@ -381,7 +381,7 @@ impl Process {
         Ok((view, has_dropped))
     }
 
-    /// Moves what the replica wants written to the queue.
+    /// Moves the replica's pending entries to the write queue.
     pub fn submit(&mut self, shard: ShardId) {
         let Some(host) = self.hosts.get_mut(&shard) else { return };
         if !host.to_submit.is_empty() {
@@ -396,24 +396,25 @@ impl Process {
         }
     }
 
-    /// Frames from `from` on, as followers are fed: in the place of those that were dropped there is a checkpoint.
+    /// Returns up to `max` frames starting at `from`, for sending to a follower. A checkpoint replaces deleted frames.
     pub fn log_from(&self, shard: ShardId, from: Seq, max: usize) -> Vec<Frame> {
         let Some(host) = self.hosts.get(&shard) else { return Vec::new() };
         if !host.has_dropped || from > host.replica.marks().applied {
             return host.log_from(from, max);
         }
-        // What is damaged is asked for again.
+        // A read that hits damage returns nothing and is retried later.
         let mut frames = self.reader.frames(shard, from, 1 << 16).unwrap_or_default();
         frames.truncate(max);
         frames
     }
 
-    /// The newest applied frame at or below `seq` whose epoch is at most `epoch`; none: it cannot be read.
+    /// Returns the newest applied frame at or below `seq` whose epoch is at most `epoch`, or `None` if it cannot be
+    /// read.
     pub fn newest(&self, shard: ShardId, seq: Seq, epoch: meridian_types::LogEpoch) -> Option<LogPoint> {
         self.reader.newest(shard, seq, epoch).ok()
     }
 
-    /// Nothing here is damaged as far as it knows, and nothing in doubt.
+    /// Returns whether the process knows of no damaged frames and no log is in doubt.
     pub fn is_sound(&self) -> bool {
         self.reader.quarantine().first_of_each().is_empty()
             && self.hosts.values().all(|host| host.replica.unsure_from().is_none())

@@ -1,5 +1,4 @@
-//! What a process has queued for its volume, and what becomes of it: the order of things of `storage/src/writer.rs`,
-//! without its threads.
+//! A process's queue of volume writes. Follows the ordering of the production volume writer, without its threads.
 
 use std::collections::VecDeque;
 
@@ -7,7 +6,7 @@ use meridian_shard::{LogPoint, Proven};
 use meridian_storage::{Entry, Place};
 use meridian_types::{LeaderEpoch, Seq, ShardId};
 
-/// What a shard is told once all of its submission is synced.
+/// The notification that a shard receives once its whole submission is synced.
 #[derive(Clone, Debug)]
 pub enum Synced {
     Frames(Vec<(LogPoint, Place)>),
@@ -31,14 +30,14 @@ pub struct Submission {
     places: Vec<Option<Place>>,
 }
 
-/// The queue of a volume.
+/// The write queue of one volume.
 #[derive(Debug, Default)]
 pub struct Queue {
     arrived: VecDeque<Submission>,
     pending: VecDeque<Submission>,
     /// The round that is being written.
     round: Option<Vec<Entry>>,
-    /// How many frames a later truncation kept from being written.
+    /// Number of frames not written because a later truncation removed them.
     pub skipped: u64,
 }
 
@@ -80,12 +79,12 @@ impl Queue {
         self.arrived.push_back(Submission { shard, entries, done, next: 0, answered: 0, skipped, places });
     }
 
-    /// Nothing is queued, and nothing is being written.
+    /// Returns whether nothing is queued or being written.
     pub fn is_idle(&self) -> bool {
         self.arrived.is_empty() && self.pending.is_empty() && self.round.is_none()
     }
 
-    /// Whether nothing of a shard is queued or being written.
+    /// Returns whether no round is being written and nothing is queued for `shard`.
     pub fn is_clear_of(&self, shard: ShardId) -> bool {
         let others = |queue: &VecDeque<Submission>| queue.iter().all(|one| one.shard != shard);
         self.round.is_none() && others(&self.arrived) && others(&self.pending)
@@ -95,7 +94,7 @@ impl Queue {
         self.round.is_some()
     }
 
-    /// Puts the next round together. False: there is nothing to write.
+    /// Assembles the next round. Returns false if there is nothing to write.
     pub fn begin(&mut self, max_bytes: usize) -> bool {
         for mut submission in std::mem::take(&mut self.arrived) {
             for at in 0..submission.entries.len() {
@@ -125,12 +124,12 @@ impl Queue {
         any
     }
 
-    /// The round that is being written.
+    /// Returns the entries of the round being written.
     pub fn round(&self) -> &[Entry] {
         self.round.as_deref().unwrap_or_default()
     }
 
-    /// The round is synced: which submissions are complete.
+    /// Marks the round as synced and returns the completed submissions.
     pub fn end(&mut self, places: Vec<Option<Place>>) -> Vec<(ShardId, Synced)> {
         self.round = None;
         let mut places = places.into_iter();

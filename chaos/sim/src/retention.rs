@@ -1,4 +1,4 @@
-//! What regions keep in a history: each draws for itself.
+//! The retention settings of a history, chosen at random for each region.
 
 use std::time::Duration;
 
@@ -7,19 +7,20 @@ use meridian_types::Cursor;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
-/// See the module.
+/// The retention policies and timings of one history.
 #[derive(Clone, Debug)]
 pub struct Retention {
-    /// By region.
+    /// Policy of each region, by region index.
     keeping: Vec<Keeping>,
-    /// Nodes look so often what they need not keep, in µs.
+    /// Interval between retention passes, in µs.
     pub every: u64,
-    /// For how long a file that was released may still be read, in µs.
+    /// Time for which a released file stays readable, in µs.
     pub grace: u64,
 }
 
 impl Retention {
-    /// Draws one, by random numbers of its own: the rest of a history goes by those that it would have without.
+    /// Chooses random settings. Uses a separate generator, so that the rest of the history draws the same numbers as
+    /// without retention.
     pub fn draw(seed: u64, regions: usize) -> Self {
         let mut rng = Rng::seed_from_u64(!seed);
         let keeping = |_| Keeping {
@@ -33,12 +34,11 @@ impl Retention {
         Self { keeping, every, grace }
     }
 
-    /// What a region keeps.
     pub fn of(&self, region: usize) -> Keeping {
         self.keeping.get(region).cloned().unwrap_or_default()
     }
 
-    /// An operator has trimmed the stream.
+    /// Applies an operator's trim of the stream to every region.
     pub fn trim(&mut self, cursor: &Cursor) {
         for keeping in &mut self.keeping {
             keeping.trimmed = Some(cursor.clone());

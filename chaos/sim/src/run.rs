@@ -1,4 +1,4 @@
-//! Runs histories: one on this thread, or many on several.
+//! Runs one history on the current thread, or many in parallel.
 
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
@@ -13,36 +13,34 @@ use crate::coverage::Coverage;
 use crate::delivery;
 use crate::world::World;
 
-/// A history has at least so many operations of clients, and so many faults.
+/// Minimum number of client operations in a history.
 pub const MIN_OPERATIONS: u64 = 100;
-/// See [`MIN_OPERATIONS`].
+/// Minimum number of faults in a history.
 pub const MIN_FAULT_COUNT: u64 = 3;
 
-/// What became of a history.
+/// The result of a history.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Whose.
     pub seed: u64,
-    /// Over the whole trace.
+    /// Hash of the whole trace.
     pub hash: u128,
-    /// The first law that was broken, if any.
+    /// The first violation, if any.
     pub breach: Option<Breach>,
-    /// What occurred, and how often.
     pub met: Coverage,
-    /// How many things happened.
+    /// Number of simulation events processed.
     pub events: u64,
-    /// How many of them were clients' doing.
+    /// Number of client operations.
     pub operations: u64,
-    /// How many were faults, and operators'.
+    /// Number of faults and operator actions.
     pub faults: u64,
-    /// How long it was in simulated time, in µs.
+    /// Simulated duration in µs.
     pub lasted: u64,
-    /// If they were asked for.
+    /// Trace lines, if they were requested.
     pub lines: Vec<String>,
 }
 
 impl Outcome {
-    /// Whether it ended early without a reason: too little happened.
+    /// Returns whether the history passed with too few operations or faults to be meaningful.
     pub fn is_thin(&self) -> bool {
         self.breach.is_none() && (self.operations < MIN_OPERATIONS || self.faults < MIN_FAULT_COUNT)
     }
@@ -51,7 +49,7 @@ impl Outcome {
 thread_local!(static PANIC: RefCell<Option<String>> = const { RefCell::new(None) });
 static QUIET: Once = Once::new();
 
-/// Keeps what a core's assertion says for the outcome, where a history runs; other panics speak as they do.
+/// Installs a panic hook that captures the message while a history runs. Other panics go to the previous hook.
 fn catch_panics() {
     QUIET.call_once(|| {
         let usual = panic::take_hook();
@@ -70,7 +68,7 @@ fn catch_panics() {
     });
 }
 
-/// Runs one history; `mutant`: with that fault in the cores.
+/// Runs one history, with `mutant` enabled in the cores if given.
 pub fn history(seed: u64, mutant: Option<Mutant>, keep_trace: bool) -> Outcome {
     catch_panics();
     PANIC.set(Some(String::new()));
@@ -106,15 +104,15 @@ fn with<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
     mutant::with(mutant, work)
 }
 
-/// A build without the switch runs the cores as they are.
+/// Runs the cores unmodified, because builds without debug assertions have no mutants.
 #[cfg(not(debug_assertions))]
 fn with<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
     assert!(mutant.is_none_or(mutant::is), "this build has no mutants");
     work()
 }
 
-/// Runs the histories of some seeds on so many threads; `done` is called for each, in no order, and says whether to begin
-/// further ones.
+/// Runs the histories of `seeds` on `jobs` threads. `on_outcome` is called for each, in any order, and returns whether
+/// to start more.
 pub fn histories(
     seeds: std::ops::Range<u64>,
     jobs: usize,

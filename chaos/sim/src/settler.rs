@@ -1,31 +1,32 @@
-//! What a process is doing about the files of its volume: the order of things of `shard/src/dropping.rs`, without its thread.
+//! Settles the files of a process's volume in the same order as the production retention thread, but one step at a
+//! time.
 
 use meridian_storage::index::{Index, Settled};
 use meridian_storage::settling::{SettleError, Settling, Step};
 use meridian_storage::{Entry, Place, Volume};
 use meridian_types::ShardId;
 
-/// Written at once.
+/// Maximum bytes written in one step.
 const STEP_BYTES: usize = 6_000;
 
-/// See the module.
+/// Moves live frames out of files, so that the files can be released.
 #[derive(Debug, Default)]
 pub struct Settler {
-    /// To be settled in this pass.
+    /// Files to settle in this pass.
     pub due: Vec<u64>,
-    /// The one that is being settled.
+    /// The file being settled.
     settling: Option<(u64, Settling)>,
-    /// What of it the volume is about to have, and then the index.
+    /// The current step, which is written to the volume and then recorded in the index.
     step: Option<Step>,
-    /// Settled and not released, with the last round that was seen in each.
+    /// Files that are settled but not yet released, each with its last round.
     pub empty: Vec<(u64, u64)>,
 }
 
 impl Settler {
-    /// What is to be written next. None: nothing is left to be settled.
+    /// Returns the next entries to write, or `None` if nothing is left to settle.
     ///
     /// # Errors
-    /// A file cannot be settled, and is left as it is.
+    /// A file cannot be settled. It is left unchanged.
     pub fn next(
         &mut self,
         index: &Index,
@@ -49,7 +50,7 @@ impl Settler {
         }
     }
 
-    /// What was to be written is synced, at these places: what the index is to know.
+    /// Completes the current step, whose entries were synced at `locations`, and returns the update for the index.
     pub fn written(&mut self, places: &[Option<Place>]) -> Option<Settled> {
         Some(self.step.take()?.settled(places))
     }

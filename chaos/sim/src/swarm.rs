@@ -1,5 +1,5 @@
-//! What a seed is like: each draws its own shape, delays and probabilities, and switches some faults off altogether
-//! (Groce et al., "Swarm Testing", 2012), so that rare schedules are common in some seeds.
+//! The random configuration of a history. Each seed chooses its own topology, delays and probabilities, and disables
+//! some faults entirely (Groce et al., "Swarm Testing", 2012), so that rare schedules are common in some seeds.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use meridian_metadata::driver;
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 
-/// The weights of the faults of a history; 0: switched off.
+/// Relative frequency of each fault in a history. 0 disables the fault.
 #[derive(Clone, Debug, Default)]
 pub struct Weights {
     pub crash: u32,
@@ -37,31 +37,31 @@ pub struct Weights {
     pub lose_disks: u32,
 }
 
-/// How a history is set up.
+/// The configuration of one history. Times are in µs.
 #[derive(Clone, Debug)]
 pub struct Swarm {
     pub regions: usize,
-    /// By region.
+    /// Number of nodes in each region.
     pub nodes: Vec<u32>,
-    /// How many replicas each region wants, by region.
+    /// Replication factor of each region.
     pub replication: Vec<u32>,
     pub shards: u16,
     pub partitions: u32,
     pub producers: usize,
     pub consumers: usize,
-    /// For how long faults happen, in µs.
+    /// Duration of the fault phase, in µs.
     pub chaos: u64,
     pub op_every: u64,
     pub fault_every: u64,
-    /// The longest way of a message within a region, and of a sync.
+    /// Maximum message delay within a region.
     pub way: u64,
     pub wan: u64,
     pub sync: u64,
-    /// Messages of one connection pass each other.
+    /// Whether messages on one connection can overtake each other.
     pub reorder: bool,
-    /// Some messages come twice.
+    /// Whether messages can be duplicated.
     pub double: bool,
-    /// The most frames in one message to a follower.
+    /// Maximum number of frames in one message to a follower.
     pub batch: usize,
     pub max_round: usize,
     pub file_bytes: u64,
@@ -71,14 +71,14 @@ pub struct Swarm {
     pub weights: Weights,
     pub driver: driver::Config,
     pub credit: u64,
-    /// Index flushes are so far apart.
+    /// Average interval between index flushes.
     pub checkpoint: u64,
-    /// Of 100 commits of a promise or an election, how many are followed by a crash of a node concerned.
+    /// Percentage of promises and elections that are followed by a fault on a node involved.
     pub ambush: u32,
 }
 
 impl Swarm {
-    /// Draws one.
+    /// Chooses a random configuration.
     pub fn draw(rng: &mut Rng) -> Self {
         let regions = [1, 2, 2, 2, 3][rng.random_range(0..5)];
         let nodes: Vec<u32> = (0..regions).map(|_| [3, 3, 3, 3, 1, 5, 5][rng.random_range(0..7)]).collect();
@@ -116,7 +116,7 @@ impl Swarm {
         }
         // A history without any fault tests little.
         weights.crash += 1;
-        // They last long, and leave less of the rest.
+        // These faults last long and would crowd out the others.
         weights.region_lost = weights.region_lost.min(1);
         weights.wan_long = weights.wan_long.min(1);
         weights.lose_disks = weights.lose_disks.min(1);

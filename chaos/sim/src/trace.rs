@@ -1,10 +1,10 @@
-//! What happened in a history, line by line: hashed always, kept where somebody wants to read it.
+//! The line-by-line trace of a history. It is always hashed, and stored only on request.
 
 use std::fmt::{self, Write as _};
 
 use xxhash_rust::xxh3::Xxh3;
 
-/// The trace of a history. Its hash covers every byte of every line, so two runs with one hash did the same.
+/// The trace of a history. The hash covers every byte, so two runs with the same hash behaved identically.
 pub struct Trace {
     hasher: Xxh3,
     line: String,
@@ -13,7 +13,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// An empty one; `keep`: its lines are kept too.
+    /// Creates an empty trace, which stores its lines if `store_lines` is set.
     pub fn new(keep: bool) -> Self {
         Self { hasher: Xxh3::new(), line: String::new(), kept: keep.then(Vec::new), lines: 0 }
     }
@@ -31,17 +31,16 @@ impl Trace {
         }
     }
 
-    /// Over all lines so far.
+    /// Returns the hash of all lines so far.
     pub fn hash(&self) -> u128 {
         self.hasher.digest128()
     }
 
-    /// How many lines there were.
     pub fn lines(&self) -> u64 {
         self.lines
     }
 
-    /// The lines, if they were kept.
+    /// Returns the stored lines, or nothing if storing was disabled.
     pub fn into_lines(self) -> Vec<String> {
         self.kept.unwrap_or_default()
     }

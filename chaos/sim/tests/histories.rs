@@ -1,5 +1,5 @@
-//! The simulation itself: it repeats to the byte, it meets what it shall meet, it finds nothing in the cores as they are,
-//! and it bites.
+//! Tests the simulation itself: it is deterministic, reaches the expected coverage, finds no violation in the
+//! unmodified cores, and catches mutants.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -8,7 +8,7 @@ use meridian_sim::coverage::Coverage;
 use meridian_sim::{mutants, run};
 use meridian_types::mutant::Mutant;
 
-/// `MERIDIAN_SEED=n` runs the one that failed, `MERIDIAN_SEEDS` multiplies.
+/// Returns the seeds to run. `MERIDIAN_SEED` selects a single seed, and `MERIDIAN_SEEDS` multiplies `base`.
 fn seeds(base: u64) -> Range<u64> {
     let number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().expect("a number"));
     match number("MERIDIAN_SEED") {
@@ -47,7 +47,7 @@ fn no_law_is_broken_and_everything_is_met() {
 
 #[test]
 fn the_checkers_bite() {
-    // Three take hundreds of histories and more, here or there: `make sim-mutants` has the time for them.
+    // These three need hundreds of histories or more, so only `make sim-mutants` runs them.
     let rare = [Mutant::OneMajority, Mutant::DoubtCounts, Mutant::DoubtFollowsAtOnce];
     for mutant in Mutant::ALL.into_iter().filter(|mutant| !rare.contains(mutant)) {
         let (caught, law) = (mutants::catch(mutant, 0, 600, 2), mutants::law(mutant));
@@ -55,7 +55,7 @@ fn the_checkers_bite() {
     }
 }
 
-/// What so many histories meet, or they test less than they say.
+/// Coverage labels that a full run must reach.
 const EXPECTED: &[&str] = &[
     "delivery: a coordinator ends between two frames",
     "delivery: the clock jumps",

@@ -1,4 +1,4 @@
-//! A node that lacks the rest of its region: started alone, it gives readers what it holds and takes nothing.
+//! Tests that a node started without the rest of its region serves its stored events and rejects writes.
 
 use std::time::{Duration, Instant};
 
@@ -36,7 +36,7 @@ fn publish(world: &World) {
     world.publish("us", STREAM, &lines, &[]);
 }
 
-/// How many events a node lists.
+/// Returns the number of events that a node lists.
 fn listed(runtime: &Runtime, channel: &Channel) -> Result<u64, Status> {
     let mut client = ClusterServiceClient::new(channel.clone());
     let answer = runtime.block_on(client.list_lanes(v1::ListLanesRequest { stream: stream() }))?;
@@ -59,7 +59,7 @@ fn subscribe(
     Ok(runtime.block_on(client.subscribe(tokio_stream::once(request)))?.into_inner())
 }
 
-/// The next word within a time; none: it is quiet.
+/// Returns the next response, or `None` on timeout.
 fn next(
     runtime: &Runtime,
     answers: &mut Streaming<v1::SubscribeResponse>,
@@ -67,12 +67,12 @@ fn next(
 ) -> Option<Response> {
     let message = runtime.block_on(async { tokio::time::timeout(within, answers.message()).await }).ok()?;
     let message = message.unwrap_or_else(|status| panic!("the subscription ended: {status:?}"));
-    Some(message.expect("it goes on").response.expect("a word"))
+    Some(message.expect("the subscription stays open").response.expect("a word"))
 }
 
 #[track_caller]
 fn not_ready(status: Status) {
-    let error = ApiError::from_status(&status).expect("an error of Meridian");
+    let error = ApiError::from_status(&status).expect("a Meridian API error");
     assert_eq!(error.reason, Reason::NotReady, "{error}");
     assert!(error.message.contains("a majority of the region's nodes must be running"), "{error}");
 }
@@ -90,7 +90,7 @@ fn a_node_that_is_started_alone_gives_readers_what_it_holds_and_takes_nothing() 
             other => Err(format!("{other:?}")),
         });
     }
-    // In order, so that what is applied is on the disk.
+    // Shut down gracefully, so that the applied state is on disk.
     for node in world.names() {
         world.terminate(&node);
     }
@@ -102,13 +102,13 @@ fn a_node_that_is_started_alone_gives_readers_what_it_holds_and_takes_nothing() 
     assert!(!world.is_ready("us-1"));
     let mut events = 0;
     while events < EVENTS {
-        match next(&runtime, &mut answers, WITHIN).expect("all that it holds, in time") {
+        match next(&runtime, &mut answers, WITHIN).expect("all stored events arrive in time") {
             Response::Batch(batch) => events += u64::from(batch.events),
             Response::Started(_) => {}
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(listed(&runtime, &channel).expect("what it holds is listed"), EVENTS);
+    assert_eq!(listed(&runtime, &channel).expect("the node lists its lanes"), EVENTS);
     let quiet = next(&runtime, &mut answers, Duration::from_secs(2));
     assert_eq!(quiet, None, "it cannot know that this is all");
 
@@ -127,7 +127,7 @@ fn a_node_that_is_started_alone_gives_readers_what_it_holds_and_takes_nothing() 
         subscribe(&runtime, &channel, From::Latest(v1::Latest {})).map(drop).expect_err("nor where it ends"),
     );
 
-    // The same subscription goes on as the others come.
+    // The same subscription continues when the other nodes start.
     for node in ["us-2", "us-3"] {
         world.launch(node);
     }
@@ -139,7 +139,7 @@ fn a_node_that_is_started_alone_gives_readers_what_it_holds_and_takes_nothing() 
     let mut is_all = false;
     while !(is_all && events == 2 * EVENTS) {
         assert!(begun.elapsed() < WITHIN, "{events} events");
-        match next(&runtime, &mut answers, WITHIN).expect("the rest, in time") {
+        match next(&runtime, &mut answers, WITHIN).expect("the remaining events arrive in time") {
             Response::Batch(batch) => (events, is_all) = (events + u64::from(batch.events), false),
             Response::Mark(mark) => is_all = mark.caught_up,
             other => panic!("{other:?}"),

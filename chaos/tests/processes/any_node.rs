@@ -1,5 +1,5 @@
-//! A region with more nodes than replicas: whichever node a reader asks, it gets every lane of the region, each event once and in
-//! order, while replicas move and nodes die; and where nobody has a lane any more, it is said, and never passed over.
+//! Tests reads in a region with more nodes than replicas. Any node serves every lane, each event once and in order,
+//! while replicas move and nodes die. An unavailable lane is reported and never skipped.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,11 +21,11 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 const STREAM: &str = "any-node";
-/// More than there are shards: some of any node's lanes are at home elsewhere.
+/// More partitions than shards, so that every node has to fetch some lanes from other nodes.
 const PARTITIONS: u32 = 24;
 const RATE: u32 = 400;
 const WITHIN: Duration = Duration::from_secs(120);
-/// A reader has less than this ahead, so that all have to be asked again and again.
+/// A small credit window, so that every source has to be polled repeatedly.
 const CREDIT: u64 = 64 * 1024;
 
 fn runtime() -> Runtime {
@@ -46,18 +46,18 @@ fn channel(runtime: &Runtime, endpoint: &str) -> Channel {
     Endpoint::from_shared(endpoint.to_owned()).expect("an endpoint").connect_lazy()
 }
 
-/// Values by partition.
+/// Event values by partition.
 type Lanes = BTreeMap<u32, Vec<String>>;
 
-/// What a reader has been given so far.
+/// A reader's progress.
 #[derive(Clone, Debug, Default)]
 struct Given {
     events: u64,
-    /// Up to where it was told that this is all.
+    /// Event count at the latest mark, if that mark said the reader was caught up.
     caught_up: Option<u64>,
 }
 
-/// One subscription at one node, from the start, which nothing but this test ends.
+/// A subscription on one node from the start of the stream. Only the test may end it.
 struct Reading {
     given: watch::Receiver<Given>,
     task: JoinHandle<Lanes>,
@@ -77,12 +77,12 @@ impl Reading {
         self.given.borrow().clone()
     }
 
-    /// What it got, once that is so many events and it was told that this is all.
+    /// Waits until the reader has `events` events and is caught up, and returns them.
     fn finish(self, runtime: &Runtime, events: u64) -> Lanes {
         self.total.send_replace(Some(events));
         let within = runtime.block_on(async { tokio::time::timeout(WITHIN, self.task).await });
         let given = self.given.borrow().clone();
-        within.unwrap_or_else(|_| panic!("{given:?} of {events} in time")).expect("the reader goes on")
+        within.unwrap_or_else(|_| panic!("timed out at {given:?} of {events} events")).expect("the reader task succeeds")
     }
 }
 
@@ -100,7 +100,7 @@ async fn read(
         ..v1::SubscribeStart::default()
     };
     let send = |request| v1::SubscribeRequest { request: Some(request) };
-    requests.send(send(Request::Start(start))).await.expect("there is room");
+    requests.send(send(Request::Start(start))).await.expect("the request channel is open");
     let answer = EventServiceClient::new(channel).subscribe(ReceiverStream::new(queued)).await;
     let mut answers = answer.unwrap_or_else(|status| panic!("{node}: {status}")).into_inner();
     let (mut lanes, mut given) = (Lanes::new(), Given::default());
@@ -114,7 +114,7 @@ async fn read(
             _ = until.changed(), if total.is_none() => continue,
         };
         let message = message.unwrap_or_else(|status| panic!("{node} ended a subscription: {status:?}"));
-        match message.and_then(|message| message.response).unwrap_or_else(|| panic!("{node} ended one well"))
+        match message.and_then(|message| message.response).unwrap_or_else(|| panic!("{node} closed the subscription"))
         {
             Response::Started(_) => {}
             Response::Batch(batch) => {
@@ -131,7 +131,7 @@ async fn read(
                     }
                 }
                 let credit = send(Request::Credit(v1::Credit { bytes }));
-                requests.send(credit).await.expect("the subscription goes on");
+                requests.send(credit).await.expect("the subscription stays open");
             }
             Response::Mark(mark) => {
                 let cursor = Cursor::from_bytes(&mark.cursor).expect("a cursor");
@@ -139,13 +139,13 @@ async fn read(
                 assert_eq!(marked, given.events, "{node}: a mark is behind what it marks");
                 given.caught_up = mark.caught_up.then_some(given.events);
             }
-            other => panic!("{node} has a gap, or says what it was not asked for: {other:?}"),
+            other => panic!("{node} sent a gap or an unexpected response: {other:?}"),
         }
         show.send_replace(given.clone());
     }
 }
 
-/// What was acknowledged, by partition.
+/// Groups acknowledged values by partition.
 fn lanes_of(acked: &[Acked]) -> Lanes {
     let mut lanes = Lanes::new();
     for event in acked {
@@ -162,13 +162,13 @@ fn list(runtime: &Runtime, channel: &Channel) -> Result<v1::ListLanesResponse, S
     runtime.block_on(async { Ok(client.list_lanes(request).await?.into_inner()) })
 }
 
-/// All nodes list the same lanes, with all that was acknowledged, and the same bytes in each.
+/// Asserts that all nodes list the same lanes, with every acknowledged event and identical digests.
 fn all_list_and_digest_the_same(runtime: &Runtime, world: &World, lanes: &Lanes) {
     let mut first: Option<(v1::ListLanesResponse, Vec<v1::DigestLaneResponse>)> = None;
     for node in world.names() {
         let channel = channel(runtime, world.endpoint(&node));
         let listed = until(&format!("{node} lists everything"), WITHIN, || {
-            // A follower applies a moment after its leader has acknowledged.
+            // A follower applies events shortly after its leader acknowledges them.
             let listed = list(runtime, &channel).map_err(|status| format!("{status:?}"))?;
             let ends: BTreeMap<u32, u64> =
                 listed.lanes.iter().map(|held| (held.lane.expect("a lane").partition, held.end)).collect();
@@ -198,8 +198,8 @@ fn all_list_and_digest_the_same(runtime: &Runtime, world: &World, lanes: &Lanes)
     }
 }
 
-/// Whichever node is asked where the stream ends, and at once: it is behind all that was acknowledged, though followers apply it
-/// later, and a node without replicas never.
+/// Asserts that every node immediately reports a stream end that covers all acknowledged events, although followers
+/// apply them later and nodes without replicas never do.
 fn every_node_knows_the_latest(runtime: &Runtime, world: &World, lanes: &Lanes) {
     for node in world.names() {
         let mut client = EventServiceClient::new(channel(runtime, world.endpoint(&node)));
@@ -214,7 +214,7 @@ fn every_node_knows_the_latest(runtime: &Runtime, world: &World, lanes: &Lanes) 
     }
 }
 
-/// Waits until a reader has been given an event that was acknowledged after this call.
+/// Waits for a new acknowledgement and for the reader to advance. Returns how long that took.
 fn goes_on(runtime: &Runtime, what: &str, load: &mut Load, reading: &Reading) -> Duration {
     let begun = Instant::now();
     let before = reading.given().events;
@@ -241,7 +241,7 @@ fn every_node_gives_every_lane_while_replicas_move_and_holders_die() {
     let mut load = Load::start(&runtime, &world, "us", STREAM, RATE, numbers());
     let _ = load.next_answer(&runtime);
 
-    // The fifth node comes to hold nothing at all while a subscription there goes on.
+    // Drain the fifth node while it serves a subscription.
     let empty = Reading::start(&runtime, &world, "us-5");
     let _ = goes_on(&runtime, "the subscription at us-5 begins", &mut load, &empty);
     let drain = world.id_of("us-5").to_string();
@@ -251,29 +251,29 @@ fn every_node_gives_every_lane_while_replicas_move_and_holders_die() {
         if used.is_empty() { Ok(()) } else { Err(format!("{used:?}")) }
     });
     let _ = goes_on(&runtime, "the subscription goes on as us-5 holds nothing", &mut load, &empty);
-    // And another is opened there once it does not; those at the others are not disturbed by any of this.
+    // Open another subscription on the empty node, and some on other nodes. None may be interrupted.
     let others: Vec<(String, Reading)> = ["us-1", "us-3", "us-4", "us-5"]
         .map(|node| (node.to_owned(), Reading::start(&runtime, &world, node)))
         .into();
 
-    // A holder dies, which led some of what is read at the others.
+    // Kill a node that leads some of the shards that are read through other nodes.
     world.kill9("us-2");
     let killed = goes_on(&runtime, "the subscription goes on without us-2", &mut load, &empty);
     world.start_again("us-2");
     let rows = world.settled_shards("us");
     let _ = goes_on(&runtime, "the subscription goes on with us-2", &mut load, &empty);
 
-    // A replica moves, of a shard whose leader is the one that leaves.
+    // Move a shard's replica away from its leader.
     let id = |node: &str| world.id_of(node);
     let row = rows.iter().find(|row| row.leader.is_some_and(|leader| leader != id("us-5")));
     let row = row.expect("a shard has a leader").clone();
-    let from = row.leader.expect("it has one");
+    let from = row.leader.expect("the shard has a leader");
     let to = ["us-1", "us-2", "us-3", "us-4"].map(id).into_iter().find(|node| !row.members.contains(node));
-    let to = to.expect("three of four hold it");
+    let to = to.expect("one of the four nodes has no replica");
     let (shard, from_text, to_text) = (row.name(), from.to_string(), to.to_string());
     let _ = world.cli(&["shard", "move", "--shard", &shard, "--from", &from_text, "--to", &to_text]).ok();
     until("the replica is moved", WITHIN, || {
-        let row = world.shards("us").into_iter().find(|row| row.name() == shard).expect("it is there");
+        let row = world.shards("us").into_iter().find(|row| row.name() == shard).expect("the shard is listed");
         let done = row.members.contains(&to) && !row.uses(from) && !row.changing;
         if done { Ok(()) } else { Err(format!("{row:?}")) }
     });
@@ -287,7 +287,7 @@ fn every_node_gives_every_lane_while_replicas_move_and_holders_die() {
     for (node, reading) in others {
         assert!(reading.finish(&runtime, events) == lanes, "the reader at {node} got others");
     }
-    // Alone, from the start, with nothing going on.
+    // Read from the start on each node while the cluster is idle.
     for node in world.names() {
         let reading = Reading::start(&runtime, &world, &node);
         assert!(reading.finish(&runtime, events) == lanes, "{node} gives others");
@@ -320,17 +320,17 @@ fn a_lane_that_nobody_has_is_waited_for_and_never_passed_over() {
     }
     all_list_and_digest_the_same(&runtime, &world, &lanes);
 
-    // The only replica of some lanes is gone, for now.
+    // Kill the only replica of some lanes.
     let rows = world.settled_shards("us");
     let asked = "us-1";
     let holder =
-        rows.iter().map(|row| row.members[0]).find(|id| *id != world.id_of(asked)).expect("four hold them");
+        rows.iter().map(|row| row.members[0]).find(|id| *id != world.id_of(asked)).expect("another node holds a shard");
     let gone = world.name_of(holder);
     world.kill9(&gone);
     let reading = Reading::start(&runtime, &world, asked);
     let channel = channel(&runtime, world.endpoint(asked));
     let refused = list(&runtime, &channel).expect_err("a part of the lanes is no answer");
-    let error = ApiError::from_status(&refused).expect("an error of Meridian");
+    let error = ApiError::from_status(&refused).expect("a Meridian API error");
     assert_eq!(error.reason, Reason::ShardUnreachable, "{error}");
     assert!(error.message.contains(&format!("stored on node {holder}")), "{error}");
     assert!(error.retry_after.is_some(), "{error}");
@@ -339,7 +339,7 @@ fn a_lane_that_nobody_has_is_waited_for_and_never_passed_over() {
         assert_eq!(given.caught_up, None, "it was told that this is all: {given:?}");
         if given.events > 0 { Ok(given.events) } else { Err(format!("{given:?}")) }
     });
-    // Longer than it takes to be told that all was sent.
+    // Wait longer than a caught-up mark would take to arrive.
     let quiet = Instant::now();
     until("some time passes", WITHIN, || {
         let given = reading.given();
@@ -355,7 +355,7 @@ fn a_lane_that_nobody_has_is_waited_for_and_never_passed_over() {
     ));
 }
 
-/// How many events a node gives from the start before it says, for the first time, that this is all.
+/// Returns the number of events that a node delivers before its first caught-up mark.
 async fn until_caught_up(channel: Channel) -> u64 {
     let start = v1::SubscribeStart {
         stream: stream(),
@@ -365,12 +365,12 @@ async fn until_caught_up(channel: Channel) -> u64 {
     };
     let (requests, queued) = mpsc::channel(1);
     let start = v1::SubscribeRequest { request: Some(Request::Start(start)) };
-    requests.send(start).await.expect("there is room");
+    requests.send(start).await.expect("the request channel is open");
     let answer = EventServiceClient::new(channel).subscribe(ReceiverStream::new(queued)).await;
-    let mut answers = answer.expect("it is ready").into_inner();
+    let mut answers = answer.expect("the node is ready").into_inner();
     let mut events = 0;
     loop {
-        match answers.message().await.expect("it goes on").and_then(|message| message.response) {
+        match answers.message().await.expect("the subscription stays open").and_then(|message| message.response) {
             Some(Response::Batch(batch)) => events += u64::from(batch.events),
             Some(Response::Mark(mark)) if mark.caught_up => return events,
             Some(_) => {}

@@ -1,5 +1,5 @@
-//! Consumer groups and work queues over faults that need a network and clocks of their own: two regions that are cut off from each other while both
-//! live, and a clock that jumps.
+//! Tests consumer groups and work queues under faults that need an isolated network or fake clocks: partitions between
+//! running regions, and clock jumps.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,23 +19,23 @@ const PARTITIONS: u32 = 4;
 const SOME: usize = 50;
 const WITHIN: Duration = Duration::from_secs(60);
 const STAYS: Duration = Duration::from_secs(15);
-/// A clock that is off by less is right.
+/// Tolerance when comparing a node's clock with the expected time.
 const ABOUT_MS: u64 = 60_000;
 const HOUR: u64 = 3600;
-/// Longer than the test, and shorter than the clock jumps.
+/// Longer than the test, but shorter than the clock jump.
 const LONG: Duration = Duration::from_secs(600);
 
-/// Two regions of a node each.
+/// Returns a plan for two regions with one node each.
 fn two() -> Plan {
     Plan::quorum(1, DiskKind::Plain)
 }
 
-/// A world with a stream, and what its clients run on. None: the machine cannot.
+/// Starts a cluster with a stream, and a client runtime. Returns `None` if this machine cannot run the test.
 fn start(test: &str, plan: &Plan) -> Option<(World, Runtime)> {
     let world = or_skip(test, World::start(plan))?;
     let (partitions, endpoint) = (PARTITIONS.to_string(), world.endpoint(0));
     let create = ["stream", "create", STREAM, "--partitions", &partitions, "--endpoint", &endpoint];
-    let created = world.operate(&create).expect("a command can be run");
+    let created = world.operate(&create).expect("the command runs");
     assert!(created.done && !created.text.contains("not yet confirmed"), "{}", created.text);
     Some((world, client_runtime().expect("a runtime")))
 }
@@ -45,7 +45,7 @@ fn options() -> GroupOptions {
 }
 
 fn place(group: &v1::Group) -> Cursor {
-    Cursor::from_bytes(&group.cursor).expect("a node gives cursors")
+    Cursor::from_bytes(&group.cursor).expect("the group's cursor is valid")
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn regions_that_are_cut_off_from_each_other_both_work_until_one_stands_by() {
     assert!(place(&now).has_reached(&before), "eu went back: {now:?}");
     by_eu.until_all(&of_us);
     known_to_us.extend(of_us);
-    // Until us hears who has the group, it may be given what eu has published and handled.
+    // Until us learns which region is active, it may receive events that eu has already handled.
     for (rows, known_before) in [(by_eu.rows(), known_to_us), (by_us.rows(), of_eu)] {
         let unmarked = rows.iter().find(|row| !row.may_be_repeated && known_before.contains(&row.value));
         assert!(unmarked.is_none(), "the other region has handled it before: {unmarked:?}");
@@ -122,13 +122,13 @@ fn a_group_stays_in_its_region_while_a_third_one_reaches_both() {
     let cut = Instant::now();
     published.extend(publish("meanwhile"));
     by_us.until_all(&published);
-    // Several times as long as nobody must be heard before another region goes on.
+    // Wait for several times the failover timeout.
     std::thread::sleep(STAYS.saturating_sub(cut.elapsed()));
     by_us.is_exactly(&published);
     assert!(by_eu.rows().is_empty(), "eu has had the group: {:?}", by_eu.rows());
 }
 
-/// What a worker makes of an event: of two kinds the first try does not end while the test runs.
+/// Handles a job. The first attempt hangs for `long` events, and requests a long retry delay for `fails` events.
 fn work(job: &Job) -> impl Future<Output = Result<(), JobError>> + use<> {
     let says =
         |what: &[u8]| job.tries == 1 && job.value.as_ref().is_some_and(|value| value.starts_with(what));
@@ -163,7 +163,7 @@ fn a_clock_that_jumps_ends_no_session_no_lease_and_no_delay_while_the_node_runs(
         set_clock(&world, &group, ahead);
         published.extend(group.publish(&format!("{ahead} s ahead"), SOME));
         by_group.until_all(&published);
-        // What is free again comes before what is new.
+        // Any redelivered jobs would arrive before the new ones.
         by_queue.until_all(&published);
     }
     by_group.is_exactly(&published);
@@ -178,11 +178,11 @@ fn a_clock_that_jumps_ends_no_session_no_lease_and_no_delay_while_the_node_runs(
         member.leave(&runtime);
     }
 
-    // Another process knows of the time that has passed only what its clock says.
-    world.kill(&[0]).expect("it can be killed");
-    world.node(0).clock().and_then(|clock| clock.step(HOUR as i64)).expect("it has a clock");
-    world.launch(0).expect("it can be started");
-    world.wait_ready(0).expect("it is ready");
+    // A restarted process can measure elapsed time only by the wall clock.
+    world.kill(&[0]).expect("the node can be killed");
+    world.node(0).clock().and_then(|clock| clock.step(HOUR as i64)).expect("the node has a fake clock");
+    world.launch(0).expect("the node starts");
+    world.wait_ready(0).expect("the node becomes ready");
     until("both are tried again", WITHIN, || {
         let rows = by_queue.rows();
         let again: Vec<&String> =
@@ -191,11 +191,11 @@ fn a_clock_that_jumps_ends_no_session_no_lease_and_no_delay_while_the_node_runs(
     });
 }
 
-/// Has the clock of the node in us be so many seconds ahead, and waits until it lives by that.
+/// Sets the clock of the node in us `ahead` seconds ahead, and waits until the node uses it.
 fn set_clock(world: &World, us: &Group<'_>, ahead: u64) {
-    world.node(0).clock().and_then(|clock| clock.step(ahead as i64)).expect("it has a clock");
+    world.node(0).clock().and_then(|clock| clock.step(ahead as i64)).expect("the node has a fake clock");
     until("the node lives by its clock", WITHIN, || {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("this machine's clock is right");
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the system clock is after 1970");
         let (wanted, shown) = (now.as_millis() as u64 + ahead * 1000, us.clock_ms());
         if shown.abs_diff(wanted) < ABOUT_MS { Ok(()) } else { Err(format!("{shown}, not {wanted}")) }
     });

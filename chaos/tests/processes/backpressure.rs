@@ -1,6 +1,7 @@
-//! Memory stays within what the configuration says, whatever clients do: readers that never read, a flood of publishes,
-//! publishers that never fetch their answers, messages that never come whole. What was acknowledged is kept, who has to
-//! wait is told so, and afterwards the node serves as before.
+//! Tests that memory stays within the configured bound under abusive clients: stalled readers, a publish flood,
+//! publishers that never read responses, and incomplete messages.
+//!
+//! Acknowledged events are retained, throttled clients get an error, and the node serves normally afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -23,11 +24,10 @@ use tonic::transport::{Channel, Endpoint};
 
 const STREAM: &str = "flood";
 const MIB: usize = 1 << 20;
-/// How long the flood lasts.
 const FLOOD: Duration = Duration::from_secs(6);
-/// As configured below.
+/// Must match `slow_reader` in `settings`.
 const SLOW_READER: Duration = Duration::from_secs(2);
-/// Connections that flood, and the publishes of 4 MiB that each has under way: a gigabyte on the doorstep.
+/// Number of flooding connections. Each has `PUBLISHES_IN_FLIGHT` publishes of 4 MiB outstanding, 1 GiB in total.
 const FLOODERS: usize = 32;
 const AT_ONCE: usize = 8;
 const READERS: usize = 8;
@@ -50,7 +50,7 @@ fn settings(table: &mut toml::Table) {
 }
 
 fn connect(endpoint: &str) -> EventServiceClient<Channel> {
-    // Little fits between: who does not read is soon noticed.
+    // A small window lets the node notice a stalled reader quickly.
     let endpoint =
         Endpoint::from_shared(endpoint.to_owned()).expect("an endpoint").initial_stream_window_size(65_535);
     EventServiceClient::new(endpoint.connect_lazy()).max_encoding_message_size(16 * MIB)
@@ -60,14 +60,14 @@ fn stream() -> Option<v1::StreamRef> {
     Some(v1::StreamRef { tenant: "default".to_owned(), stream: STREAM.to_owned() })
 }
 
-/// A line of `/proc/PID/status`, in bytes.
+/// Returns a field of `/proc/PID/status`, in bytes.
 fn memory(pid: u32, line: &str) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the node runs");
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the node is running");
     let found = status.lines().find_map(|l| l.strip_prefix(line)?.strip_prefix(':')).expect(line);
     found.trim().trim_end_matches(" kB").trim().parse::<u64>().expect("a number") << 10
 }
 
-/// What the node shows under this name and these labels; 0 for labels that were not counted yet.
+/// Returns a metric's value, or 0 for a labelled series that does not exist yet.
 fn metric(world: &World, name: &str) -> u64 {
     let (status, text) = get(world.admin("us"), "/metrics").expect("metrics");
     assert_eq!(status, 200);
@@ -80,15 +80,15 @@ fn metric(world: &World, name: &str) -> u64 {
     }
 }
 
-/// What the flood came to.
+/// The outcome of a publish flood.
 #[derive(Default)]
 struct Flood {
-    /// By partition: the offsets that were acknowledged, and the number of each event.
+    /// Event numbers by partition and acknowledged offset.
     acknowledged: BTreeMap<u32, BTreeMap<u64, u64>>,
     refused: u64,
 }
 
-/// Publishes 4 MiB at a time, as many at once as it may, and asks no one whether that is wanted.
+/// Sends concurrent 4 MiB publishes until the deadline, without backing off.
 async fn flood(endpoint: String, numbers: Arc<AtomicU64>, until: Instant) -> Flood {
     let mut tasks = Vec::new();
     let client = connect(&endpoint);
@@ -144,7 +144,7 @@ async fn flood(endpoint: String, numbers: Arc<AtomicU64>, until: Instant) -> Flo
     all
 }
 
-/// Opens a subscription with all the credit there is, and never reads it. Gives what keeps it open.
+/// Opens a subscription with a huge credit. The caller holds the returned stream without reading it.
 async fn never_reads(endpoint: &str) -> tonic::Streaming<v1::SubscribeResponse> {
     let start =
         v1::SubscribeStart { stream: stream(), credit_bytes: 1 << 40, ..v1::SubscribeStart::default() };
@@ -156,7 +156,7 @@ async fn never_reads(endpoint: &str) -> tonic::Streaming<v1::SubscribeResponse> 
     connect(endpoint).subscribe(requests).await.expect("a place").into_inner()
 }
 
-/// A stream of batches, and that of their answers.
+/// The request and response streams of a `PublishBatches` call.
 struct Batches {
     requests: mpsc::Sender<v1::PublishBatchesRequest>,
     answers: tonic::Streaming<v1::PublishBatchesResponse>,
@@ -171,8 +171,8 @@ impl Batches {
     }
 }
 
-/// Sends batches as fast as they are taken, and never fetches an answer. How many it has sent, if the node has not had
-/// enough of it in time.
+/// Sends batches without reading responses until the node closes the call. On timeout, returns the number sent as an
+/// error.
 async fn never_fetches(Batches { requests, answers }: Batches, until: Instant) -> Result<(), u64> {
     let mut builder = BatchBuilder::new(Codec::None);
     builder.push(&meridian_batch::Event::default()).expect("an event");
@@ -182,7 +182,7 @@ async fn never_fetches(Batches { requests, answers }: Batches, until: Instant) -
         let request = v1::PublishBatchesRequest {
             request_id,
             stream: stream(),
-            // A partition of its own: the others hold what is counted.
+            // Use a separate partition, because the events in the others are checked.
             partition: 4,
             batch: batch.clone(),
             ..v1::PublishBatchesRequest::default()
@@ -199,7 +199,7 @@ async fn never_fetches(Batches { requests, answers }: Batches, until: Instant) -
     }
 }
 
-/// Announces a message of 8 MiB, sends the beginning of it, and no more.
+/// A request body that announces an 8 MiB message but sends only its start.
 struct Half(Option<Bytes>);
 
 impl http_body::Body for Half {
@@ -217,7 +217,7 @@ impl http_body::Body for Half {
     }
 }
 
-/// Begins messages that never come whole; gives how many were given up by the node.
+/// Sends incomplete messages until the deadline. Returns how many the node aborted.
 async fn never_comes_whole(endpoint: String, until: Instant) -> u64 {
     let mut given_up = 0;
     let endpoint = Endpoint::from_shared(endpoint).expect("an endpoint");
@@ -226,7 +226,7 @@ async fn never_comes_whole(endpoint: String, until: Instant) -> u64 {
     begin.resize(100_000, 7);
     let begin = Bytes::from(begin);
     while Instant::now() < until {
-        // In the flood a connection may be turned away.
+        // The node may reject connections during the flood.
         let Ok(mut channel) = endpoint.connect().await else {
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
@@ -248,11 +248,11 @@ async fn never_comes_whole(endpoint: String, until: Instant) -> u64 {
     given_up
 }
 
-/// Ends all that it started when the flood is over.
+/// Samples a process's peak memory use on a background thread.
 struct Watch(Arc<AtomicBool>, Option<std::thread::JoinHandle<u64>>);
 
 impl Watch {
-    /// Looks at the process's memory all the time.
+    /// Starts sampling the resident set size every 10 ms.
     fn start(pid: u32) -> Self {
         let over = Arc::new(AtomicBool::new(false));
         let ended = over.clone();
@@ -269,7 +269,7 @@ impl Watch {
 
     fn most(mut self) -> u64 {
         self.0.store(true, Ordering::Relaxed);
-        self.1.take().expect("once").join().expect("the node runs")
+        self.1.take().expect("once").join().expect("the node is running")
     }
 }
 
@@ -299,7 +299,7 @@ fn memory_stays_within_what_is_configured_whatever_clients_do() {
     assert!(flood.refused > 0, "nobody had to wait: the flood was none");
     assert!(acknowledged > 0, "nothing was taken");
 
-    // All is given back, and others are served at once.
+    // All memory is released, and other clients are served immediately.
     meridian_chaos::until("all room is given back", Duration::from_secs(30), || {
         let (bytes, readers) =
             (metric(&world, "meridian_request_bytes_in_hand"), metric(&world, "meridian_subscribers"));
@@ -313,23 +313,23 @@ fn memory_stays_within_what_is_configured_whatever_clients_do() {
     assert!(high <= bound, "{} MiB of {} MiB after reading it all", high >> 20, bound >> 20);
 }
 
-/// Everything at once.
+/// Runs all abusive clients concurrently.
 async fn attack(endpoint: String) -> Flood {
-    // Something to read, for those who do not.
+    // Publish a backlog for the stalled readers.
     let client = Client::connect(vec![endpoint.clone()], ClientOptions::default()).expect("a client");
     let publisher = client.publisher(STREAM, PublisherOptions::default()).await.expect("a publisher");
     let large = Bytes::from(vec![b'y'; MIB - 1024]);
     for _ in 0..32 {
         let event = Event::new(large.clone()).to_partition(meridian_sdk::types::Partition(4));
-        publisher.send(event).await.expect("it is taken");
+        publisher.send(event).await.expect("the publisher accepts the event");
     }
-    publisher.flush().await.expect("it is stored");
+    publisher.flush().await.expect("the flush succeeds");
     drop(publisher);
     let mut deaf = Vec::new();
     for _ in 0..READERS {
         deaf.push(never_reads(&endpoint).await);
     }
-    // Opened before the flood takes all places.
+    // Open these before the flood uses up all request slots.
     let mut batches = Vec::new();
     for _ in 0..4 {
         batches.push(Batches::open(&endpoint).await);
@@ -361,7 +361,7 @@ async fn attack(endpoint: String) -> Flood {
     }
     let given_up = halves.await.expect("a client");
     say(&format!("backpressure: {given_up} messages that never came whole were given up"));
-    // Those who never read were cut off long ago, whatever they were told.
+    // The stalled readers were disconnected long ago, with any error.
     for mut answers in deaf {
         let read = async {
             let mut bytes = 0;
@@ -372,35 +372,35 @@ async fn attack(endpoint: String) -> Flood {
                             bytes += batch.batch.len();
                         }
                     }
-                    Ok(None) => panic!("it ended as if all had been read"),
+                    Ok(None) => panic!("the subscription ended without an error"),
                     Err(_) => break bytes,
                 }
             }
         };
-        let bytes = tokio::time::timeout(Duration::from_secs(20), read).await.expect("it was cut off");
+        let bytes = tokio::time::timeout(Duration::from_secs(20), read).await.expect("the stalled reader was disconnected");
         assert!(bytes < 32 * MIB, "{bytes}");
     }
     all
 }
 
-/// A publisher that asks nicely is served.
+/// Asserts that a well-behaved publisher is served.
 async fn others_go_on(endpoint: &str) {
     let client = Client::connect(vec![endpoint.to_owned()], ClientOptions::default()).expect("a client");
     let publisher = client.publisher(STREAM, PublisherOptions::default()).await.expect("a publisher");
     let mut deliveries = Vec::new();
     for number in 0..2000 {
         let event = Event::new(format!("after {number}")).to_partition(meridian_sdk::types::Partition(4));
-        deliveries.push(publisher.send(event).await.expect("it is taken"));
+        deliveries.push(publisher.send(event).await.expect("the publisher accepts the event"));
     }
     for delivery in deliveries {
         tokio::time::timeout(Duration::from_secs(20), delivery)
             .await
             .expect("in time")
-            .expect("it is stored");
+            .expect("the event is acknowledged");
     }
 }
 
-/// Every event that was acknowledged is where that said, and no offset is missing.
+/// Asserts that every acknowledged event is at its acknowledged offset, with no gaps.
 async fn nothing_acknowledged_is_lost(endpoint: &str, flood: &Flood) {
     let client = Client::connect(vec![endpoint.to_owned()], ClientOptions::default()).expect("a client");
     let mut consumer = client.consumer(STREAM, ConsumerOptions::default()).expect("a consumer");

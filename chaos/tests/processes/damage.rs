@@ -1,5 +1,5 @@
-//! Bytes flipped in volumes: `verify` reads what is on the disk and says where, and what is damaged is repaired from a
-//! node that has it whole: of the same region, or of another (faults 4 and 6).
+//! Tests volumes with flipped bytes (faults 4 and 6). `verify` reads from disk and locates the damage, and damaged
+//! frames are repaired from an intact replica in the same or another region.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -21,14 +21,14 @@ fn line(number: u64) -> String {
     format!(r#"{{"number":{number},"marker":"event-{number}-of-the-damage-test"}}"#)
 }
 
-/// Where the volume's files hold these bytes.
+/// Returns the file and offset of every occurrence of `bytes` in a volume.
 fn places(folder: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder.join("volume")).expect("a node has a volume") {
         let path = entry.expect("an entry").path();
         let content = match std::fs::read(&path) {
             Ok(content) => content,
-            // One that is being made ready for later has just got its name; there is nothing in it.
+            // An empty preallocated file was just renamed.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             Err(error) => panic!("{} cannot be read: {error}", path.display()),
         };
@@ -38,30 +38,30 @@ fn places(folder: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
     found
 }
 
-/// The one place that an event has in a node's volume.
+/// Returns the single location of an event in a node's volume.
 fn place_of(world: &World, node: &str, number: u64) -> (PathBuf, u64) {
     let found = places(world.node_folder(node), line(number).as_bytes());
     let [place] = &found[..] else {
-        panic!("event {number} should be in one place of {node}'s volume: {found:?}")
+        panic!("event {number} should occur once in {node}'s volume: {found:?}")
     };
     place.clone()
 }
 
 fn flip(place: &(PathBuf, u64)) {
-    let file = OpenOptions::new().read(true).write(true).open(&place.0).expect("a file of the volume");
+    let file = OpenOptions::new().read(true).write(true).open(&place.0).expect("the volume file opens");
     let mut byte = [0];
-    file.read_exact_at(&mut byte, place.1).expect("it holds the byte");
-    file.write_all_at(&[byte[0] ^ 0x20], place.1).expect("it can be written");
-    file.sync_all().expect("it can be synced");
+    file.read_exact_at(&mut byte, place.1).expect("the byte is readable");
+    file.write_all_at(&[byte[0] ^ 0x20], place.1).expect("the byte is writable");
+    file.sync_all().expect("the file syncs");
 }
 
-/// The damaged copy is named, with the frame that holds the event; the others agree.
+/// Asserts that the report names the damaged mirror and frame, and that all other regions agree.
 fn names_the_damage(report: &Report) {
     assert!(!report.agree);
     let damaged = report.copy(0, "us", "eu");
     assert!(matches!(damaged.status.as_str(), "damaged" | "differs"), "{report:#?}");
-    let at = damaged.damaged_at.or(damaged.differs_at).expect("it says where");
-    // A frame holds some ten events; the first offset of the one that is hit is named.
+    let at = damaged.damaged_at.or(damaged.differs_at).expect("the report includes the offset");
+    // A frame holds a few dozen events at most, and the report gives the damaged frame's first offset.
     assert!(at <= HIT && HIT < at + 50, "offset {at} is named, {HIT} was hit: {report:#?}");
     let (us, ap) = (report.copy(0, "us", "us"), report.copy(0, "us", "ap"));
     assert!(us.status == "ok" && ap.status == "ok" && us.digest == ap.digest, "{report:#?}");
@@ -70,14 +70,14 @@ fn names_the_damage(report: &Report) {
     }
 }
 
-/// A number of a node's metrics.
+/// Returns the value of a node's metric.
 fn metric(world: &World, node: &str, name: &str) -> u64 {
-    let (_, text) = get(world.admin(node), "/metrics").expect("the node runs");
+    let (_, text) = get(world.admin(node), "/metrics").expect("the node is running");
     let value = text.lines().find_map(|line| line.strip_prefix(&format!("meridian_{name} ")));
     value.and_then(|value| value.trim().parse().ok()).unwrap_or_else(|| panic!("{name} of {node}: {text}"))
 }
 
-/// Waits until nothing is damaged on a node any more; how many frames it has repaired.
+/// Waits until a node has no damage left, and returns the number of frames that it repaired.
 fn repaired(world: &World, node: &str) -> u64 {
     until(&format!("what is damaged on {node} is repaired"), WITHIN, || {
         let [damaged, quarantined] =
@@ -89,12 +89,12 @@ fn repaired(world: &World, node: &str) -> u64 {
     })
 }
 
-/// What is on a node's own disk, lane by lane: how far, and which bytes.
+/// Returns the end offset and digest of each lane on a node's own disk.
 fn digests(runtime: &Runtime, world: &World, node: &str) -> BTreeMap<Lane, (u64, [u8; 32])> {
     digests_or_damage(runtime, world, node).unwrap_or_else(|at| panic!("{node} is damaged at offset {at}"))
 }
 
-/// The same, or the first offset that cannot be read as it was written.
+/// Like `digests`, but returns the first damaged offset as an error.
 fn digests_or_damage(
     runtime: &Runtime,
     world: &World,
@@ -105,10 +105,10 @@ fn digests_or_damage(
         let options = ClientOptions { discover: false, ..ClientOptions::default() };
         Client::connect(vec![world.endpoint(node).to_owned()], options).expect("an endpoint")
     };
-    let lanes = runtime.block_on(client.admin().list_lanes(STREAM)).expect("the node runs");
+    let lanes = runtime.block_on(client.admin().list_lanes(STREAM)).expect("the node is running");
     let digest = |LaneExtent { lane, start, end, .. }: LaneExtent| {
         let digest = runtime.block_on(client.admin().digest(STREAM, lane, start, end));
-        let digest = digest.expect("it can be read");
+        let digest = digest.expect("the digest request succeeds");
         match digest.damaged {
             Some((offset, _)) => Err(offset.0),
             None => Ok((lane, (end.0, digest.blake3))),
@@ -117,10 +117,11 @@ fn digests_or_damage(
     lanes.into_iter().map(digest).collect()
 }
 
-/// So many events after those that are there, in `us`.
+/// Publishes `EVENTS` events in `us`, numbered from `after`.
 fn publish(world: &World, after: u64) {
     let lines: Vec<String> = (after..after + EVENTS).map(line).collect();
-    // Not compressed, so that the bytes can be found; in many frames, so that one can be named.
+    // No compression, so that the bytes can be found. Small batches, so that the damage is confined to one of many
+    // frames.
     world.publish("us", STREAM, &lines, &["--codec", "none", "--batch-bytes", "1KiB"]);
 }
 
@@ -141,7 +142,7 @@ fn verify_says_where_a_byte_is_flipped_and_the_frame_is_fetched_from_another_reg
     assert_eq!(repaired(&world, "eu"), 1);
     assert_eq!(world.agree(STREAM, WITHIN).events, EVENTS + 10);
 
-    // Where it lies now is no safer than where it lay; and this time it is said to people.
+    // Damage the repaired frame too, and this time check the human-readable output.
     let again = place_of(&world, "eu", HIT);
     assert_ne!(again, place);
     flip(&again);
@@ -151,7 +152,7 @@ fn verify_says_where_a_byte_is_flipped_and_the_frame_is_fetched_from_another_reg
     assert!(said.contains("region eu") && said.contains("offset"), "it is said for people too:\n{said}");
     assert_eq!(repaired(&world, "eu"), 2);
 
-    // Also in the next run, and also after a run that was not ended in order.
+    // The repair survives a graceful restart and a kill.
     for ending in [World::terminate, World::kill9] {
         ending(&mut world, "eu");
         world.start_again("eu");
@@ -159,7 +160,7 @@ fn verify_says_where_a_byte_is_flipped_and_the_frame_is_fetched_from_another_reg
         assert_eq!(world.agree(STREAM, WITHIN).events, EVENTS + 10);
     }
 
-    // A copy on a single node that has lost its end asks its origin for it again, whether the index had it or not.
+    // A single-replica mirror that loses its tail refetches it from the origin, whether or not it was indexed.
     publish(&world, EVENTS);
     assert_eq!(world.agree(STREAM, WITHIN).events, 2 * EVENTS + 10);
     world.kill9("eu");
@@ -169,7 +170,7 @@ fn verify_says_where_a_byte_is_flipped_and_the_frame_is_fetched_from_another_reg
     assert_eq!(world.agree(STREAM, WITHIN).events, 2 * EVENTS + 10);
 }
 
-/// A region of three nodes and one of three that mirrors it, and what looks into single nodes.
+/// Starts two regions of three nodes each, and a runtime for querying single nodes.
 fn two_regions() -> (World, Runtime) {
     let setup = Setup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None };
     let world = World::start_with(setup, 3);
@@ -182,7 +183,7 @@ fn runtime() -> Runtime {
     builder.worker_threads(1).enable_all().build().expect("a runtime")
 }
 
-/// The node of `us` that leads least, so that more of its shards follow; and another one.
+/// Returns the node of `us` that leads the fewest shards, and one other node.
 fn follower(world: &World) -> (String, String) {
     let leaders: Vec<u32> = world.settled_shards("us").iter().filter_map(|row| row.leader).collect();
     let mut nodes = world.nodes_of("us");
@@ -197,14 +198,14 @@ fn a_follower_whose_disk_was_damaged_while_it_was_down_is_repaired_by_its_region
     let (victim, other) = follower(&world);
     let whole = digests(&runtime, &world, &other);
 
-    // Ended in order, all of it is applied: the frame alone is damaged.
+    // After a graceful shutdown everything is applied, so only the frame is damaged.
     world.terminate(&victim);
     flip(&place_of(&world, &victim, HIT));
     world.start_again(&victim);
     assert_eq!(repaired(&world, &victim), 1);
     assert_eq!(digests(&runtime, &world, &victim), whole);
     let log = std::fs::read_to_string(world.node_folder(&victim).join("log")).expect("a log");
-    let line = log.lines().find(|line| line.contains("repaired damaged frames")).expect("it is said");
+    let line = log.lines().find(|line| line.contains("repaired damaged frames")).expect("the repair is logged");
     assert!(line.contains("region=us"), "its own region is nearest: {line}");
 }
 
@@ -220,7 +221,7 @@ fn a_replica_that_has_left_its_set_still_repairs_what_it_holds_alone() {
         if one == two { Ok(one) } else { Err(format!("{one:?}, {two:?}")) }
     });
     world.set_replication("us", 1);
-    // Only one of them has what comes now.
+    // Only one node receives the following events.
     publish(&world, EVENTS);
     let has_all =
         |node: &String| !places(world.node_folder(node), line(2 * EVENTS - 1).as_bytes()).is_empty();
@@ -241,7 +242,7 @@ fn a_replica_that_has_left_its_set_still_repairs_what_it_holds_alone() {
 fn a_replica_that_lost_the_end_of_its_log_catches_up_and_is_in_doubt_until_then() {
     let (mut world, runtime) = two_regions();
     let mut published = 0;
-    // The index is flushed now and then: what was flushed is not lost by the flip. The next try is as good as new.
+    // If the index was flushed before the kill, the flip does not put the log in doubt. Retry in that case.
     for _ in 0..5 {
         let (victim, other) = follower(&world);
         publish(&world, published);
@@ -260,7 +261,7 @@ fn a_replica_that_lost_the_end_of_its_log_catches_up_and_is_in_doubt_until_then(
         });
         let log = std::fs::read_to_string(world.node_folder(&victim).join("log")).expect("a log");
         if log.contains("is no longer in doubt") {
-            // Nothing of it is left for the next start.
+            // The doubt does not return at the next start.
             world.kill9(&victim);
             world.start_again(&victim);
             repaired(&world, &victim);

@@ -1,4 +1,5 @@
-//! In how many regions an event is: a publisher hears at once that it is stored, and later that it is elsewhere, too.
+//! Tests multi-region durability: a publisher learns first that an event is stored locally, and later that other
+//! regions have it.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +9,10 @@ use meridian_sdk::{Ack, Client, ClientOptions, Event, Publisher, PublisherOption
 use tokio::runtime::Runtime;
 
 const STREAM: &str = "orders";
-/// Its events are never in fewer than two regions, whatever a publisher asks for.
+/// A stream that requires two regions, whatever the publisher requests.
 const SAFE: &str = "payments";
 const SHORTLY: Duration = Duration::from_millis(500);
-/// As long as a publisher may wait.
+/// The longest wait that a publisher may request.
 const IN_TIME: Duration = Duration::from_secs(30);
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -32,21 +33,21 @@ impl Us {
 
     fn publisher(&self, stream: &str, regions: u32, within: Duration) -> Publisher {
         let opening = self.client.publisher(stream, PublisherOptions::default());
-        self.runtime.block_on(opening).expect("the stream is known").in_regions(regions, within)
+        self.runtime.block_on(opening).expect("the stream exists").in_regions(regions, within)
     }
 
-    /// Publishes an event: where it is, and how many regions are missing.
+    /// Publishes an event. Returns its acknowledgement and the number of regions still missing.
     fn publish(&self, publisher: &Publisher) -> (Ack, u32) {
         self.runtime.block_on(async {
-            let mut delivery = publisher.send(Event::new("paid")).await.expect("it is taken");
-            let ack = (&mut delivery).await.expect("it is stored, wherever else it is");
+            let mut delivery = publisher.send(Event::new("paid")).await.expect("the publisher accepts the event");
+            let ack = (&mut delivery).await.expect("the event is stored locally");
             (ack, delivery.missing_regions())
         })
     }
 
     fn await_durable(&self, stream: &str, ack: &Ack, within: Duration) -> Vec<String> {
         let waiting = self.client.await_durable(stream, ack, 2, within);
-        self.runtime.block_on(waiting).expect("the region knows who has it")
+        self.runtime.block_on(waiting).expect("the durability query succeeds")
     }
 }
 
@@ -64,7 +65,7 @@ fn what_a_cut_link_holds_up_is_stored_here_and_told_of_there_once_it_heals() {
     });
     let us = Us::of(&world);
     let (patient, hasty) = (us.publisher(STREAM, 2, IN_TIME), us.publisher(STREAM, 2, SHORTLY));
-    // They ask for less than their stream.
+    // These publishers request fewer regions than their stream requires.
     let (safe, safe_and_hasty) = (us.publisher(SAFE, 1, IN_TIME), us.publisher(SAFE, 1, SHORTLY));
     for publisher in [&patient, &safe] {
         let (ack, missing) = us.publish(publisher);
@@ -81,10 +82,10 @@ fn what_a_cut_link_holds_up_is_stored_here_and_told_of_there_once_it_heals() {
         late.push((stream, ack));
     }
     assert!(begun.elapsed() >= 4 * SHORTLY, "nobody waited: {:?}", begun.elapsed());
-    // The command says it in the same words, whoever asked for it.
+    // The command prints the same warning whether the publisher or the stream set the requirement.
     let file = world.path("one.ndjson");
-    std::fs::write(&file, "\"paid\"\n").expect("a file in the world's folder");
-    let name = file.to_str().expect("temporary folders have plain names");
+    std::fs::write(&file, "\"paid\"\n").expect("the input file can be written");
+    let name = file.to_str().expect("the temporary path is UTF-8");
     for (stream, regions) in [(STREAM, "2"), (SAFE, "1")] {
         let wait = ["--regions", regions, "--regions-within", "500ms"];
         let file = ["publish", stream, "--region", "us", "--file", name];

@@ -1,9 +1,9 @@
-//! An origin that comes back with less than its mirrors have, and goes on with another history.
+//! Tests an origin that is rolled back to a state behind its mirrors and then diverges.
 //!
-//! A node stands still while its folder is copied, as a snapshot of a virtual machine would; it goes on and publishes A,
-//! which is mirrored; then the old folder is put back. The link is FAULTED for the shards that A is in, with the reason,
-//! and nothing more is appended to their copies, also when the origin grows past the old end with other events B. Shards
-//! that A is not in go on, and so do the other regions' links.
+//! The node is paused while its directory is copied, like a VM snapshot. It resumes and publishes events A, which are
+//! mirrored. Then the snapshot is restored. The link is FAULTED, with a reason, for the shards that hold A. Their
+//! mirrors append nothing more, even when the origin grows past its old end with other events B. Other shards and the
+//! other regions' links keep working.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,14 +23,14 @@ fn lines(name: &str, count: u32) -> Vec<String> {
     (0..count).map(|number| format!(r#"{{"{name}":{number}}}"#)).collect()
 }
 
-/// Two streams of one partition whose events go to different shards.
+/// Creates two single-partition streams on different shards.
 fn two_streams(world: &World) -> (String, String) {
     let mut by_shard = BTreeMap::new();
     for number in 0.. {
         let stream = format!("history-{number}");
         world.create_stream(&stream, 1);
         let row: Value = world.cli(&["stream", "get", &stream, "--json"]).ok().json();
-        let id = StreamId(row["id"].as_u64().expect("a stream has a number"));
+        let id = StreamId(row["id"].as_u64().expect("the stream has an id"));
         by_shard.insert(shard_of(id, Partition(0), SHARDS), stream);
         if by_shard.len() == 2 {
             break;
@@ -40,7 +40,7 @@ fn two_streams(world: &World) -> (String, String) {
     (streams.next().expect("two"), streams.next().expect("two"))
 }
 
-/// The reasons of the faults of a link, and its state.
+/// Returns a link's state and the reasons for its faults.
 fn link(world: &World, origin: &str, region: &str) -> (String, Vec<String>) {
     let look: Value = world.cli(&["lag", "--json", "--timeout", "30s"]).ok().json();
     let links = look["links"].as_array().expect("links");
@@ -59,7 +59,7 @@ fn wait_faulted(world: &World, region: &str, reason: &str) {
     });
 }
 
-/// A copy's end and digest.
+/// Returns the end offset and a content hash of a stream in one region.
 fn copy_of(world: &World, stream: &str, region: &str) -> (Option<u64>, u64) {
     let (_, report) = world.verify(stream);
     let copy = report.copy(0, "us", region);
@@ -67,7 +67,7 @@ fn copy_of(world: &World, stream: &str, region: &str) -> (Option<u64>, u64) {
     (copy.end, values)
 }
 
-/// A number that stands for what a region gives of a stream.
+/// Returns a hash of the events that a region serves for a stream.
 fn consumed(world: &World, stream: &str, region: &str) -> u64 {
     use std::hash::{DefaultHasher, Hash as _, Hasher as _};
     let mut hash = DefaultHasher::new();
@@ -97,28 +97,28 @@ fn an_origin_that_came_back_shorter_faults_the_link_and_appends_nothing() {
     world.pause("us");
     copy_folder(&folder, &old);
     world.resume("us");
-    // Many small batches, so that the copies are longer than the origin by more than its next epoch's first frame.
+    // Use many small batches, so that the mirrors are ahead of the origin by more than its next epoch's first frame.
     world.publish("us", &hit, &lines("A", 500), &["--batch-bytes", "512"]);
     assert_eq!(world.agree(&hit, WITHIN).events, 550);
     let before: Vec<_> = ["eu", "ap"].iter().map(|region| copy_of(&world, &hit, region)).collect();
 
     world.kill9("us");
-    std::fs::rename(&folder, world.path("us-new")).expect("a folder can be moved");
+    std::fs::rename(&folder, world.path("us-new")).expect("the directory can be renamed");
     copy_folder(&old, &folder);
     world.start_again("us");
     for region in ["eu", "ap"] {
         wait_faulted(&world, region, "ORIGIN_SHORTER");
     }
 
-    // Another history grows past the end of the first.
+    // The diverged log grows past the end of the original.
     world.publish("us", &hit, &lines("B", 1000), &["--batch-bytes", "512"]);
-    // A copy that asks anew is told that the histories differ; one that does not still knows of its fault.
+    // A mirror that reconnects learns that the logs differ. One that does not still reports its first fault.
     world.kill9("eu");
     world.start_again("eu");
     wait_faulted(&world, "eu", "CHAIN_DIFFERS");
     wait_faulted(&world, "ap", "ORIGIN_SHORTER");
 
-    // The other shards go on, out of that region and between the others.
+    // Other shards keep replicating, from that region and between the others.
     for (origin, count) in [("us", 100), ("eu", 150), ("ap", 200)] {
         world.publish(origin, &spared, &lines(origin, count), &[]);
     }
@@ -130,7 +130,7 @@ fn an_origin_that_came_back_shorter_faults_the_link_and_appends_nothing() {
         });
     }
 
-    // And after all this nothing was appended to the copies, and `verify` names the place.
+    // The mirrors have appended nothing, and `verify` reports where the logs diverge.
     for (region, before) in ["eu", "ap"].iter().zip(before) {
         assert_eq!(copy_of(&world, &hit, region), before, "{region} has appended");
     }

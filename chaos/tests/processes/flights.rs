@@ -1,11 +1,14 @@
-//! Every flight out of New York in 2013: three airports publish at once in three regions, each region's process is
-//! killed once on the way, and every region gives back exactly the lines of the three files.
+//! Publishes every flight out of New York in 2013, from three airports in three regions at once, and kills each
+//! region's process once. Every region must return exactly the lines of the three files.
 //!
-//! What is compared, in each region: for each origin and partition the offsets are 0, 1, 2, … in the order in which they
-//! come; the lines of an origin, over its four partitions, are the lines of its file, each once (no file has a line
-//! twice); within a partition they stand in the file's order, and so per key too; a key is in one partition, the one that
-//! Kafka's partitioner gives; the event's key is the line's `tailnum`. A lane is the same sequence in every region. What is
-//! not there to be compared is the order of lines of different partitions: the bus promises none.
+//! Each region is checked for the following:
+//! - The offsets of each origin and partition arrive as 0, 1, 2, …
+//! - An origin's four partitions hold each line of its file once. No file has duplicate lines.
+//! - Lines keep the file's order within a partition, and therefore per key.
+//! - An event's key is the line's `tailnum`, and its partition is the one that Kafka's partitioner chooses.
+//! - Each lane is identical in all regions.
+//!
+//! Order across partitions is not guaranteed and not checked.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,12 +21,12 @@ use crate::support::airports::{Airport, PARTITIONS, airports, read_back};
 
 const STREAM: &str = "flights";
 const EVENTS: u64 = 336_776;
-/// Events a second and airport, so that each publishes for long enough to be killed on the way.
+/// Events per second for each airport. Low enough that each region is killed while it is still publishing.
 const RATE: &str = "12000";
 const AGREE_WITHIN: Duration = Duration::from_secs(120);
 const PUBLISH_WITHIN: Duration = Duration::from_secs(300);
 
-/// How many events of its own a region has stored; none while it does not answer.
+/// Returns the number of its own events that a region has stored, or `None` if it is unreachable.
 fn stored(runtime: &tokio::runtime::Runtime, client: &Client, region: &str) -> Option<u64> {
     let lanes = runtime.block_on(async { client.admin().list_lanes(STREAM).await }).ok()?;
     Some(lanes.iter().filter(|lane| lane.origin == region).map(|lane| lane.end.0).sum())
@@ -40,7 +43,7 @@ fn every_region_gives_back_the_lines_of_all_airports() {
     let mut publishers: Vec<Background> = airports
         .iter()
         .map(|airport| {
-            let file = airport.file.to_str().expect("a plain name");
+            let file = airport.file.to_str().expect("the path is UTF-8");
             let options = ["--key-field", "tailnum", "--json", "--rate", RATE];
             world.begin(
                 &[&["publish", STREAM, "--region", airport.region, "--file", file], &options[..]].concat(),
@@ -68,7 +71,7 @@ fn every_region_gives_back_the_lines_of_all_airports() {
     }
 }
 
-/// SIGKILLs each region's process at some point of its own file, and starts it again.
+/// Kills each region's process partway through its file, and restarts it.
 fn kill_each_once(
     world: &mut World,
     airports: &[Airport],
@@ -76,7 +79,7 @@ fn kill_each_once(
     rng: &mut rand::rngs::StdRng,
 ) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    // How far each region shall be when it dies, and for how long it stays dead.
+    // For each region, the event count at which it is killed and its downtime.
     let mut plan: BTreeMap<&str, (u64, Duration)> = airports
         .iter()
         .map(|airport| {

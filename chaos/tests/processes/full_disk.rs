@@ -1,5 +1,5 @@
-//! Another program fills a node's disk to the last byte. Publishing is refused, nothing is lost, and it goes on by itself: once that program's file
-//! is gone, once something was trimmed, or at once where the oldest events may go.
+//! Tests a node whose disk is filled completely by another application. Publishes are rejected and nothing is lost.
+//! Publishing resumes automatically once space is freed or a stream is trimmed, or immediately with `drop-oldest`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,12 +19,12 @@ const MIB: usize = 1 << 20;
 const EARLY: &str = "meridian_dropped_early_events_total";
 const WITHIN: Duration = Duration::from_secs(120);
 
-/// A file system of its own, in memory. Dropped, it is gone as soon as nobody uses it.
+/// A small tmpfs mount. It is lazily unmounted on drop.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     fn mount(at: PathBuf, mebibytes: u32) -> Result<Self, String> {
-        std::fs::create_dir(&at).expect("a new folder");
+        std::fs::create_dir(&at).expect("the mount point can be created");
         let mut mount = Command::new("mount");
         let options = format!("size={mebibytes}m,mode=700");
         let said = mount.args(["-t", "tmpfs", "-o", &options, "meridian-chaos"]).arg(&at).output();
@@ -39,7 +39,7 @@ impl SmallDisk {
         self.0.join("somebody-elses")
     }
 
-    /// Another program writes until there is no room for one byte.
+    /// Fills the disk to the last byte from another process.
     fn fill(&self) {
         let mut other = Command::new("dd");
         other.args(["if=/dev/zero", "bs=1M"]).arg(format!("of={}", self.ballast().display()));
@@ -65,11 +65,11 @@ fn connect(runtime: &Runtime, world: &World) -> EventServiceClient<Channel> {
     EventServiceClient::new(endpoint.connect_lazy()).max_encoding_message_size(16 * MIB)
 }
 
-/// Region us has one node, on a small disk. The disk goes first: its node still uses it then.
+/// A cluster whose region us has one node on a small disk. `disk` is dropped first, while the node still uses it.
 struct Bus {
     disk: SmallDisk,
     client: EventServiceClient<Channel>,
-    /// By stream: the offsets that were acknowledged, and the number of each event.
+    /// Event numbers by stream and acknowledged offset.
     stored: BTreeMap<&'static str, BTreeMap<u64, u64>>,
     lanes: BTreeMap<&'static str, Lane>,
     runtime: Runtime,
@@ -77,7 +77,8 @@ struct Bus {
 }
 
 impl Bus {
-    /// The volume leaves 256 MiB of the disk for others. None: this machine lets nobody mount anything.
+    /// Starts the cluster. The volume reserves 256 MiB of the disk for other uses. Returns `None` if mounting is not
+    /// permitted.
     fn start(
         test: &str,
         mebibytes: u32,
@@ -92,14 +93,14 @@ impl Bus {
                 return None;
             }
         };
-        // All begin anew, this one on that disk.
+        // Give all nodes new data directories, with that of us on the small disk.
         for region in regions {
             world.terminate(region);
             world.edit_config(region, |table| {
                 table["node"].as_table_mut().expect("a section").insert("data".to_owned(), "anew".into());
             });
         }
-        let data = disk.0.to_str().expect("temporary folders have plain names").to_owned();
+        let data = disk.0.to_str().expect("the temporary path is UTF-8").to_owned();
         world.edit_config("us", |table| {
             table["node"].as_table_mut().expect("a section").insert("data".to_owned(), data.into());
             let storage = format!(
@@ -120,7 +121,7 @@ impl Bus {
         Some(Self { disk, client, stored: BTreeMap::new(), lanes: BTreeMap::new(), runtime, world })
     }
 
-    /// A node that ends now finds its way back.
+    /// Kills the node, restarts it and reconnects.
     fn kill_and_start(&mut self) {
         self.world.kill9("us");
         self.world.start_again("us");
@@ -132,7 +133,7 @@ impl Bus {
         let _ = self.world.cli(&create).ok();
     }
 
-    /// Publishes an event of a megabyte.
+    /// Publishes an event of about 1 MiB.
     fn publish(&mut self, stream: &'static str) -> Result<(), ApiError> {
         let stored = self.stored.entry(stream).or_default();
         let number = stored.last_key_value().map_or(0, |(_, number)| number + 1);
@@ -157,32 +158,32 @@ impl Bus {
         Ok(())
     }
 
-    /// Publishes until the disk is full, and only that is the reason.
+    /// Publishes until a publish is rejected, and asserts that the reason is a full disk.
     fn publish_until_refused(&mut self) {
-        // What is under way as the disk fills up waits in vain.
+        // A publish that is in flight when the disk fills up times out.
         let refused = (0..200).find_map(|_| {
             self.publish(STREAM).err().filter(|error| error.reason != Reason::DeadlineExceeded)
         });
-        let refused = refused.expect("the disk is full at some time");
+        let refused = refused.expect("the disk eventually fills up");
         assert_eq!(refused.reason, Reason::DiskFull, "{refused}");
         assert!(refused.message.contains("publishing resumes automatically"), "{refused}");
         assert!(self.world.runs("us"));
     }
 
-    /// Publishes, as soon as that is possible.
+    /// Retries a publish until it succeeds.
     fn publish_in_time(&mut self, stream: &'static str) {
         until("publishing goes on", WITHIN, || self.publish(stream).map_err(|error| error.to_string()));
     }
 
-    /// Waits until publishing goes on.
+    /// Waits until publishing resumes, and prints how long that took.
     fn goes_on(&mut self, why: &str) {
         let begun = Instant::now();
         self.publish_in_time(STREAM);
         say(&format!("full disk: publishing goes on after {:.1?}: {why}", begun.elapsed()));
     }
 
-    /// Reads on behind the first event. Every one that was acknowledged is where that said, but for those that the reader is told to have
-    /// missed. The first that is there.
+    /// Reads from offset 1 and asserts that every acknowledged event is at its offset, except for reported gaps.
+    /// Returns the first available offset.
     fn check(&self, stream: &str) -> u64 {
         let (lane, endpoint) = (self.lanes[stream], vec![self.world.endpoint("us").to_owned()]);
         let mut cursor = Cursor::start(lane.stream);
@@ -196,7 +197,7 @@ impl Bus {
             loop {
                 match consumer.next().await.expect("it reads") {
                     Item::Event(event) => {
-                        // One that is not known was stored after its publisher had given up.
+                        // An unknown event was stored after its publish had timed out.
                         if let Some(number) = missing.remove(&event.offset.0) {
                             assert_eq!(event.key.as_deref(), Some(number.to_string().as_bytes()));
                         }
@@ -215,7 +216,7 @@ impl Bus {
         })
     }
 
-    /// The first event that somebody gets who reads from the start, and up to where he is told before that events are missing.
+    /// Reads from the start. Returns the offset of the first event and the end of any gap reported before it.
     fn first_from_the_start(&self, stream: &str) -> (u64, u64) {
         let endpoint = vec![self.world.endpoint("us").to_owned()];
         self.runtime.block_on(async {
@@ -247,9 +248,9 @@ fn a_full_disk_refuses_publishes_until_there_is_room() {
     let test = "a_full_disk_refuses_publishes_until_there_is_room";
     let Some(mut bus) = Bus::start(test, 900, "refuse", &["us"]) else { return };
     bus.create(STREAM, &[]);
-    // More than the node has to leave to others before it takes publishes again.
+    // Publish more than the space that must be free before the node accepts publishes again.
     for _ in 0..320 {
-        bus.publish(STREAM).expect("there is room");
+        bus.publish(STREAM).expect("the disk has space");
     }
     bus.disk.fill();
     bus.publish_until_refused();

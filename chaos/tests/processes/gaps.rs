@@ -1,5 +1,5 @@
-//! A region was away for longer than events are kept where they were published. What another region still has it gets from there. What nobody has is
-//! listed, and whoever reads there is told exactly that.
+//! Tests a region that is down for longer than the origin's retention. It fetches events that another region still has.
+//! Events that no region has are listed as a gap and reported exactly to readers.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,13 +12,14 @@ use meridian_sdk::v1::StreamSettings;
 use meridian_sdk::{Client, ClientOptions};
 use serde_json::Value;
 
-/// Region ap keeps all of the one, and no more of the other than the origin does. Region eu is to keep all of both.
+/// Region ap retains all of `ARCHIVED_STREAM`, but no more of `EXPIRED_STREAM` than the origin. Region eu is configured
+/// to retain all of both.
 const KEPT: &str = "kept";
 const GONE: &str = "gone";
 const WITHIN: Duration = Duration::from_secs(120);
-/// What is left of a lane: less than is published at last, so that all that comes before goes.
+/// Retention per lane. Smaller than the final batch of events, so that all earlier events are deleted.
 const LEFT: u64 = 20 << 10;
-/// So many events before eu is away, meanwhile, and at last.
+/// Event counts: before eu goes down, while it is down, and in the final batch.
 const BEFORE: u64 = 300;
 const MEANWHILE: u64 = 700;
 const AT_LAST: u64 = 500;
@@ -29,11 +30,11 @@ fn soon(table: &mut toml::Table) {
     let storage = storage.as_table_mut().expect("a section");
     storage.insert("retention_check_every".to_owned(), "200ms".into());
     storage.insert("dropped_leaves_within".to_owned(), "0s".into());
-    // Or what eu has not read would stay.
+    // Otherwise events that eu has not read would be retained.
     storage.insert("held_for_regions".to_owned(), "0B".into());
 }
 
-/// What is looked for on disks.
+/// Returns the marker to search for on disk.
 fn mark(stream: &str) -> String {
     format!(r#"{{"meanwhile":"{stream}""#)
 }
@@ -47,42 +48,44 @@ fn event(stream: &str, number: u64) -> String {
     format!(r#"{begin},"number":{number},"address":"some street in some town, and so on, and so on"}}"#)
 }
 
-/// The events of these numbers, by their offsets: there is one partition, and one region publishes.
+/// Returns events keyed by offset. Offsets equal event numbers, because there is one partition and one publishing
+/// region.
 fn events(stream: &str, numbers: impl Iterator<Item = u64>) -> BTreeMap<u64, String> {
     numbers.map(|number| (number, event(stream, number))).collect()
 }
 
-/// Nothing compresses what is looked for.
+/// Publishes without compression, so that the marker can be found on disk.
 fn publish(world: &World, stream: &str, numbers: Range<u64>) {
     let lines: Vec<String> = numbers.map(|number| event(stream, number)).collect();
     world.publish("us", stream, &lines, &["--codec", "none"]);
 }
 
-/// Has all regions keep little of these, but for those that have a bound of their own. The command line would ask eu first, and wait for it.
+/// Lowers the retention of `streams` in all regions without an override. Uses the SDK, because the command line would
+/// first wait for eu.
 fn keep_little(world: &World, streams: &[&str]) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     runtime.expect("a runtime").block_on(async {
         let options = ClientOptions { retry_for: WITHIN, ..ClientOptions::default() };
         let admin = Client::connect(world.endpoints("us"), options).expect("endpoints").admin();
         for stream in streams {
-            let now = admin.get_stream(stream).await.expect("it is there");
+            let now = admin.get_stream(stream).await.expect("the stream exists");
             let settings =
-                StreamSettings { retention_bytes: Some(LEFT), ..now.settings.expect("it has settings") };
+                StreamSettings { retention_bytes: Some(LEFT), ..now.settings.expect("the stream has settings") };
             admin.update_stream(stream, settings, now.version).await.expect("a change");
         }
     });
 }
 
-/// Whether a region's disk has events from when eu was away.
+/// Returns whether a node's disk has events published while eu was down.
 fn has_marked(folder: &Path, stream: &str) -> bool {
     let mut search = Command::new("grep");
     search.args(["--recursive", "--quiet", "--fixed-strings", "--no-messages", &mark(stream)]);
     let ended = search.arg(folder.join("volume")).status().expect("a grep");
-    // It fails where a file goes while it looks.
+    // grep fails if a file is deleted during the search, so only exit code 1 means no match.
     ended.code() != Some(1)
 }
 
-/// What somebody gets who reads from the start: events by offset, and the offsets that he is told to miss.
+/// Reads from the start, and returns the events by offset and the reported gaps.
 fn read(world: &World, region: &str, stream: &str) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
     let consume =
         ["consume", stream, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
@@ -101,7 +104,7 @@ fn read(world: &World, region: &str, stream: &str) -> (BTreeMap<u64, String>, Ve
     (events, gaps)
 }
 
-/// Waits until a region has the last event, and gives what somebody reads there then.
+/// Waits until a region has the last event, and returns its events and gaps.
 fn read_all(world: &World, region: &str, stream: &str) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
     until(&format!("{region} has the end of {stream}"), WITHIN, || {
         let (events, gaps) = read(world, region, stream);
@@ -113,7 +116,7 @@ fn read_all(world: &World, region: &str, stream: &str) -> (BTreeMap<u64, String>
     })
 }
 
-/// `meridian gap list`, which must be of region eu alone, and of the events that nobody has.
+/// Returns the only gap in `meridian gap list`, which must be in region eu and in the expired stream.
 fn listed(world: &World) -> Range<u64> {
     let gaps: Vec<Value> = world.cli(&["gap", "list", "--json"]).ok().json();
     let [gap] = &gaps[..] else { panic!("one gap is expected: {gaps:?}") };
@@ -151,7 +154,7 @@ fn who_was_away_gets_what_anybody_has_and_lists_the_rest() {
             if has_marked(world.node_folder(region), stream) { Err("it is there".to_owned()) } else { Ok(()) }
         });
     }
-    // The newest are in their memory, too.
+    // Restart them, because recent events are also cached in memory.
     for region in ["us", "ap"] {
         world.kill9(region);
         world.start_again(region);
@@ -171,7 +174,7 @@ fn who_was_away_gets_what_anybody_has_and_lists_the_rest() {
     world.kill9("eu");
     world.start_again("eu");
     assert_eq!(listed(&world), *gap, "it is known after a restart");
-    // Readers get from other regions what their own lacks: now there are none.
+    // Stop the other regions, so that readers cannot fetch missing events from them.
     world.kill9("us");
     world.kill9("ap");
     assert_eq!(read(&world, "eu", KEPT), (events(KEPT, 0..ALL), vec![]));

@@ -1,5 +1,5 @@
-//! Consumer groups: whoever dies, each event is handled, and nothing comes twice but what is marked. Whoever lives keeps what it has. Groups and
-//! queues go on with a stream that changes under them.
+//! Tests consumer groups under failures. Every event is handled, only marked events are redelivered, and surviving
+//! members keep their partitions. Groups and queues also follow a stream that is changed or recreated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::support::members::{Group, Handled, owners, runtime};
 
 const STREAM: &str = "orders";
 const PARTITIONS: u32 = 4;
-/// Events a second in each region.
+/// Events per second in each region.
 const RATE: u32 = 100;
 const SOME: usize = 100;
 const COMMIT_EVERY: Duration = Duration::from_millis(200);
@@ -25,7 +25,7 @@ fn options() -> GroupOptions {
     GroupOptions::default().commit_every(COMMIT_EVERY)
 }
 
-/// Publishes in a region; no two events say the same.
+/// Starts publishing events with unique values in a region.
 fn load(runtime: &Runtime, world: &World, region: &str, what: &str, count: usize) -> Load {
     let what = format!("{what} of {region}");
     let events = (0..count).map(move |number| {
@@ -39,12 +39,13 @@ fn values(acked: impl IntoIterator<Item = Acked>) -> Vec<String> {
     acked.into_iter().map(|event| event.value).collect()
 }
 
-/// How many shards a region writes.
+/// Returns the number of shards that a region writes.
 fn shards(world: &World, region: &str) -> u16 {
     world.shards(region).iter().filter(|row| row.origin == region).count() as u16
 }
 
-/// The name of a group that the log keeps in which partition 0 is, too: whoever has a later event of that has what was committed before.
+/// Returns a group name that maps to the same shard as partition 0. A region that has a later event of that partition
+/// therefore has all earlier commits.
 fn group_beside_partition_0(world: &World) -> String {
     let shards = shards(world, "us");
     let row: serde_json::Value =
@@ -52,10 +53,10 @@ fn group_beside_partition_0(world: &World) -> String {
     let stream = StreamId(row["id"].as_u64().expect("a stream has an id"));
     let wanted: ShardNo = shard_of(stream, Partition(0), shards);
     let mut names = (0..).map(|number| format!("billing-{number}"));
-    names.find(|name| shard_of_group(TenantId::DEFAULT, name, shards) == wanted).expect("names do not end")
+    names.find(|name| shard_of_group(TenantId::DEFAULT, name, shards) == wanted).expect("some name maps to the shard")
 }
 
-/// Where partition 0 ends of what us writes, as a region has it.
+/// Returns the end offset of partition 0 of origin us, as stored in `region`.
 fn end_in(world: &World, region: &str) -> u64 {
     world.verify(STREAM).1.copy(0, "us", region).end.unwrap_or_default()
 }
@@ -81,7 +82,7 @@ fn another_region_goes_on_for_a_lost_one_which_stands_by_when_it_is_back() {
     eu.until_listed();
     let _stands_by = eu.join(global(), &handled);
 
-    // What is committed, and known in eu, does not come again.
+    // Events whose commit has reached eu must not be redelivered.
     let regions = world.regions();
     let loads: Vec<Load> =
         regions.iter().map(|region| load(&runtime, &world, region, "first", SOME)).collect();
@@ -136,7 +137,7 @@ fn members_keep_their_partitions_when_their_coordinator_dies() {
     let number = shard_of_group(TenantId::DEFAULT, name, shards(&world, "us")).0;
     let rows = world.settled_shards("us");
     let row = rows.iter().find(|row| row.origin == "us" && row.number == u32::from(number));
-    let leader = row.and_then(|row| row.leader).expect("a settled shard is led");
+    let leader = row.and_then(|row| row.leader).expect("a settled shard has a leader");
     world.kill9(&world.name_of(leader));
     for _ in 0..2 {
         load.next_answer(&runtime);
@@ -194,12 +195,12 @@ fn every_node_lists_a_group_once_it_is_created_and_not_after_it_is_deleted() {
         for endpoint in world.endpoints("us") {
             let admin =
                 Client::connect(vec![endpoint], ClientOptions::default()).expect("an endpoint").admin();
-            let listed = async || admin.list_groups(Some(STREAM)).await.expect("the node answers").len();
+            let listed = async || admin.list_groups(Some(STREAM)).await.expect("the groups can be listed").len();
             // The names spread the groups over the shards, and so over their leaders.
             for name in (0..10).map(|number| format!("billing-{number}")) {
-                admin.create_group(STREAM, &name, StartFrom::Start, None).await.expect("it is created");
+                admin.create_group(STREAM, &name, StartFrom::Start, None).await.expect("the group is created");
                 assert_eq!(listed().await, 1, "{name} was created");
-                admin.delete_group(STREAM, &name).await.expect("it is deleted");
+                admin.delete_group(STREAM, &name).await.expect("the group is deleted");
                 assert_eq!(listed().await, 0, "{name} was deleted");
             }
         }

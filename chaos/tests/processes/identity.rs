@@ -1,5 +1,5 @@
-//! Whose folder it is: nodes that must not start, or not serve, each with what it says; and nothing that was stored is
-//! lost by the attempt.
+//! Tests node identity checks. A node with the wrong directory or settings refuses to start or serve, explains why, and
+//! loses no stored data.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -29,7 +29,7 @@ fn says(said: &str, parts: &[&str]) {
     }
 }
 
-/// Every file of a folder, but for locks and logs.
+/// Reads every file under a directory, except locks and logs.
 fn content(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
     for entry in std::fs::read_dir(folder).expect("a folder") {
@@ -44,14 +44,14 @@ fn content(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     all
 }
 
-/// The disk is gone, `node.toml` is not.
+/// Simulates a lost disk by deleting a node's data but not its `node.toml`.
 fn wipe(world: &World, region: &str) {
     for part in ["volume", "index", "catalog", "placement"] {
-        std::fs::remove_dir_all(world.node_folder(region).join(part)).expect("a node has these folders");
+        std::fs::remove_dir_all(world.node_folder(region).join(part)).expect("the data directory exists");
     }
 }
 
-/// What a node with settings or a folder that are not right says before it is anything.
+/// A node with invalid settings or the wrong directory exits with an explanation before it writes anything.
 #[test]
 fn a_wrong_setting_or_folder_is_refused_and_written_to_by_nobody() {
     let mut world = world();
@@ -82,13 +82,13 @@ fn a_wrong_setting_or_folder_is_refused_and_written_to_by_nobody() {
         let crc = crc32c::crc32c(&block[..BLOCK - 4]);
         block[BLOCK - 4..].copy_from_slice(&crc.to_le_bytes());
     }
-    std::fs::write(&meta, &newer).expect("it can be written");
+    std::fs::write(&meta, &newer).expect("volume.meta is writable");
     says(&world.refused(&world.config("us")), &["on-disk format 2", "upgrade"]);
-    assert_eq!(std::fs::read(&meta).expect("it is there"), newer, "not written to");
-    std::fs::write(&meta, &ours).expect("it can be written");
+    assert_eq!(std::fs::read(&meta).expect("volume.meta is readable"), newer, "not written to");
+    std::fs::write(&meta, &ours).expect("volume.meta is writable");
 
     for file in [others, unknown] {
-        std::fs::remove_file(file).expect("it was written above");
+        std::fs::remove_file(file).expect("the file exists");
     }
     assert!(content(world.node_folder("eu")) == before.1, "the other node's folder was written to");
     assert!(
@@ -101,7 +101,7 @@ fn a_wrong_setting_or_folder_is_refused_and_written_to_by_nobody() {
         table["cluster"]["regions"][1]["shards"] = 4.into();
     });
     says(&world.refused(&other_world), &["cluster.regions differs", "with 4 shards", "with 16 shards"]);
-    std::fs::remove_file(other_world).expect("it was written above");
+    std::fs::remove_file(other_world).expect("the file exists");
     world.start_again("us");
     let running = world.refused(&world.config("us"));
     says(&running, &["in use by process"]);
@@ -109,7 +109,7 @@ fn a_wrong_setting_or_folder_is_refused_and_written_to_by_nobody() {
     assert_eq!(world.agree(STREAM, WITHIN).events, 600);
 }
 
-/// A lost disk under a known id: a new history must not begin under the old name, whoever can be asked.
+/// A node that lost its disk must not start a new log under its old ID, whether or not its peers are reachable.
 #[test]
 fn an_empty_folder_under_a_known_id_is_refused_with_the_wan_up_and_with_it_cut() {
     let mut world = world();
@@ -117,13 +117,13 @@ fn an_empty_folder_under_a_known_id_is_refused_with_the_wan_up_and_with_it_cut()
     wipe(&world, "us");
     says(&world.refused(&world.config("us")), &["no node data", "rejoin as a new node", "new id"]);
 
-    // Formatted by hand, against the advice: the others know that node by its old disk.
+    // Format the node anyway. Its peers know it by its old disk and reject it.
     let mut format = std::process::Command::new(meridian());
     format.arg("format").arg("--config").arg(world.config("us"));
     let _ = Background::start(format).finish(WITHIN).ok();
     says(&world.refused(&world.config("us")), &["PEER_REFUSED", "rejoin as a new node", "new id"]);
 
-    // With nobody to ask it waits, and serves nothing.
+    // With no peer reachable, the node waits and serves nothing.
     world.kill9("eu");
     world.kill9("ap");
     world.launch("us");
@@ -146,12 +146,12 @@ fn an_empty_folder_under_a_known_id_is_refused_with_the_wan_up_and_with_it_cut()
         assert!(begun.elapsed() < Duration::from_secs(30), "{command:?} took {:?}", begun.elapsed());
         assert_eq!(ended.code, Some(4), "nobody answers {command:?}: {}", ended.stderr);
     }
-    // As soon as one is there it is told, and ends.
+    // The first peer that starts rejects the node, which exits.
     world.start_again("eu");
     world.wait_gone("us");
     says(&world.log_tail("us"), &["rejoin as a new node", "new id"]);
 
-    // The others hold all that had been mirrored; the lost region is only unreachable.
+    // The other regions hold everything that was mirrored. The lost region is only reported as unreachable.
     world.start_again("ap");
     let (code, report) = world.verify(STREAM);
     assert_eq!((code, report.events), (Some(1), 600), "{report:#?}");
@@ -163,7 +163,7 @@ fn an_empty_folder_under_a_known_id_is_refused_with_the_wan_up_and_with_it_cut()
     }
 }
 
-/// The same, never formatted again, with nobody to ask.
+/// A wiped, unformatted node refuses to start even when no peer is running.
 #[test]
 fn an_empty_folder_alone_is_refused_too() {
     let mut world = world();

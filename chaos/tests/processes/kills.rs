@@ -1,9 +1,9 @@
-//! SIGKILL, again and again, of whatever end of whatever link, while every region publishes.
+//! Repeatedly kills random regions with SIGKILL while every region publishes.
 //!
-//! After each kill the copies are compared as far as all hold them: one may be behind, none may differ or be damaged. Every
-//! so often the publishers pause, the copies must agree to the end, and each lane must hold exactly the acknowledged
-//! events of its region, in the order in which they were sent, each at the offset that was acknowledged, none twice.
-//! `MERIDIAN_KILLS` sets how many kills there are; unset, as many as fit into a run of all tests.
+//! After each kill, the regions are compared over their common range: one may lag, but none may differ or be damaged.
+//! Periodically the publishers stop and all regions must converge. Each lane must then hold exactly its region's
+//! acknowledged events, once each, in send order and at their acknowledged offsets. `MERIDIAN_KILLS` sets the number of
+//! kills. The default fits into a full test run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,15 +17,15 @@ use rand::rngs::StdRng;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-/// Each takes the better part of a second, with the restart and the look at all copies.
+/// Each kill takes almost a second, including the restart and verification.
 const KILLS: u32 = 30;
-/// After so many the publishers pause, everything is read back, and a new stream begins.
+/// Number of kills after which the publishers stop, all events are checked and a new stream is created.
 const KILLS_AN_ERA: u32 = 15;
 const PARTITIONS: u32 = 4;
 const AGREE_WITHIN: Duration = Duration::from_secs(60);
 
 fn small(table: &mut toml::Table) {
-    // Small files: a volume grows over many of them.
+    // Use small files, so that a volume spans many of them.
     let storage = toml::Table::from_iter([
         ("file_bytes".to_owned(), "16MiB".into()),
         ("max_round_bytes".to_owned(), "1MiB".into()),
@@ -34,14 +34,14 @@ fn small(table: &mut toml::Table) {
     table.insert("storage".to_owned(), storage.into());
 }
 
-/// An event that was acknowledged: where.
+/// The position at which an event was acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Place {
     partition: u32,
     offset: u64,
 }
 
-/// Publishes without a pause, until it is told to stop.
+/// A task that publishes continuously until it is stopped.
 struct Publishing {
     stop: Arc<AtomicBool>,
     task: JoinHandle<Vec<(String, Place)>>,
@@ -55,10 +55,10 @@ impl Publishing {
         Self { stop, task }
     }
 
-    /// Every event that was sent, in order, and where it was acknowledged.
+    /// Stops publishing and returns every event sent, in order, with its acknowledged position.
     fn pause(self, runtime: &Runtime) -> Vec<(String, Place)> {
         self.stop.store(true, Ordering::Relaxed);
-        runtime.block_on(self.task).expect("the publisher acknowledges everything")
+        runtime.block_on(self.task).expect("every event is acknowledged")
     }
 }
 
@@ -70,28 +70,28 @@ async fn publish(
 ) -> Vec<(String, Place)> {
     let options = ClientOptions { retry_for: Duration::from_secs(60), ..ClientOptions::default() };
     let client = Client::connect(vec![endpoint], options).expect("an endpoint");
-    // Small batches: many of them are under way when the process dies.
+    // Use small batches, so that many are in flight when the process dies.
     let options = PublisherOptions {
         batch_bytes: 2048,
         progress_timeout: Duration::from_secs(60),
         ..PublisherOptions::default()
     };
-    let publisher = client.publisher(&stream, options).await.expect("the stream is known");
+    let publisher = client.publisher(&stream, options).await.expect("the stream exists");
     let mut sent: Vec<(String, Delivery)> = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         for _ in 0..4 {
             let number = sent.len();
             let value = format!(r#"{{"region":"{region}","number":{number}}}"#);
             let event = Event::new(value.clone()).with_key(format!("key-{}", number % 16));
-            let delivery = publisher.send(event).await.expect("the publisher goes on");
+            let delivery = publisher.send(event).await.expect("the publisher accepts the event");
             sent.push((value, delivery));
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    publisher.flush().await.expect("everything is acknowledged in the end");
+    publisher.flush().await.expect("the flush succeeds");
     let mut acknowledged = Vec::with_capacity(sent.len());
     for (value, delivery) in sent {
-        let ack = delivery.await.expect("it was flushed");
+        let ack = delivery.await.expect("a flushed event is acknowledged");
         acknowledged.push((value, Place { partition: ack.lane.partition.0, offset: ack.offset.0 }));
     }
     acknowledged
@@ -100,7 +100,7 @@ async fn publish(
 #[test]
 fn acknowledged_events_survive_every_kill_once() {
     let kills: u32 = std::env::var("MERIDIAN_KILLS")
-        .map_or(KILLS, |text| text.parse().unwrap_or_else(|_| panic!("MERIDIAN_KILLS={text} is no number")));
+        .map_or(KILLS, |text| text.parse().unwrap_or_else(|_| panic!("MERIDIAN_KILLS={text} is not a number")));
     let mut rng = Seed::of("kills").rng();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
@@ -137,8 +137,8 @@ fn acknowledged_events_survive_every_kill_once() {
     }
 }
 
-/// Kills one region's process, or two at once, starts them again, now and then kills one more as it starts, and waits
-/// until all are ready. Returns how many were killed.
+/// Kills one or two regions, restarts them, sometimes kills one again during startup, and waits until all are ready.
+/// Returns the number of kills.
 fn strike(world: &mut World, rng: &mut StdRng) -> u32 {
     let pause = |rng: &mut StdRng, most: u64| {
         std::thread::sleep(Duration::from_millis(rng.random_range(0..most)));
@@ -171,7 +171,8 @@ fn strike(world: &mut World, rng: &mut StdRng) -> u32 {
     killed
 }
 
-/// Pauses the publishers, waits until all copies agree, and holds each region's events against what was acknowledged.
+/// Stops the publishers, waits for convergence and checks each region against the acknowledged events. Returns their
+/// count.
 fn settle(world: &World, runtime: &Runtime, stream: &str, publishing: BTreeMap<String, Publishing>) -> u64 {
     let mut lanes: BTreeMap<(String, u32), Vec<String>> = BTreeMap::new();
     for (region, publishing) in publishing {

@@ -1,4 +1,4 @@
-//! What people are paged by: how far links are behind, and what would be lost with a region. A right number, or none.
+//! Tests the replication lag and data-at-risk figures that alerts rely on. Each must be correct or reported as unknown.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ fn lag(world: &World, region: &str) -> Value {
     world.cli(&["lag", "--json", "--region", region, "--timeout", "2s"]).ok().json()
 }
 
-/// How far a region says that its copy of another is.
+/// Returns the lag that `region` reports for its mirror of `origin`.
 fn link(world: &World, origin: &str, region: &str) -> Value {
     let look = lag(world, region);
     let links = look["links"].as_array().expect("links");
@@ -37,7 +37,7 @@ fn after_a_restart_nothing_is_called_lost_that_other_regions_have() {
         assert_eq!(risk["events"], 0, "{risk}");
         if risk["state"] == "known" { Ok(()) } else { Err(risk.to_string()) }
     });
-    // Alone it does not know, and says so.
+    // With eu down, us reports its data at risk as unknown.
     world.kill9("eu");
     world.kill9("us");
     world.start_again("us");

@@ -1,4 +1,4 @@
-//! A member of a consumer group as an application has it: it pauses partitions, hears of those that come and go, and ends in order.
+//! Tests a group consumer from the application's side: pausing partitions, assignment callbacks and graceful shutdown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -12,13 +12,13 @@ use tokio::time::{sleep, timeout};
 const STREAM: &str = "orders";
 const GROUP: &str = "billing";
 const PARTITIONS: u32 = 4;
-/// Events of each partition.
+/// Number of events published to each partition per step.
 const SOME: u32 = 50;
 const SHORTLY: Duration = Duration::from_secs(1);
 const WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// What members were told, in its order: who, what, and of which partitions.
+/// Records assignment callbacks in order: the member, the kind of callback and the partitions.
 #[derive(Clone, Default)]
 struct Diary(Arc<Mutex<Vec<Line>>>);
 
@@ -36,9 +36,9 @@ impl Diary {
             .on_lost(note("has lost"))
     }
 
-    /// What comes in several steps is one line.
+    /// Records a callback. Consecutive callbacks of the same member and kind are merged.
     fn note(&self, who: &'static str, what: &'static str, partitions: &[Partition]) {
-        let mut lines = self.0.lock().expect("nobody panics with it");
+        let mut lines = self.0.lock().expect("the lock is not poisoned");
         let partitions = partitions.iter().map(|partition| partition.0);
         match lines.last_mut() {
             Some((of, same, known)) if (*of, *same) == (who, what) => known.extend(partitions),
@@ -47,10 +47,10 @@ impl Diary {
     }
 
     fn lines(&self) -> Vec<Line> {
-        self.0.lock().expect("nobody panics with it").clone()
+        self.0.lock().expect("the lock is not poisoned").clone()
     }
 
-    /// Waits until a member has got so many partitions with its last line.
+    /// Waits until the last entry assigns `count` partitions to `member`, and returns them.
     async fn until_gets(&self, who: &'static str, count: usize) -> BTreeSet<u32> {
         let gets = async {
             loop {
@@ -64,34 +64,34 @@ impl Diary {
         };
         timeout(WITHIN, gets)
             .await
-            .unwrap_or_else(|_| panic!("{who} does not get {count}: {:?}", self.lines()))
+            .unwrap_or_else(|_| panic!("{who} was not assigned {count} partitions: {:?}", self.lines()))
     }
 }
 
-/// Some numbered events into each partition.
+/// Publishes the numbered events to every partition.
 async fn publish(publisher: &Publisher, numbers: std::ops::Range<u32>) {
     let mut deliveries = Vec::new();
     for number in numbers {
         for partition in 0..PARTITIONS {
             let event = Event::new(number.to_string()).to_partition(Partition(partition));
-            deliveries.push(publisher.send(event).await.expect("the publisher goes on"));
+            deliveries.push(publisher.send(event).await.expect("the publisher accepts the event"));
         }
     }
     for delivery in deliveries {
-        delivery.await.expect("it is stored");
+        delivery.await.expect("the event is acknowledged");
     }
 }
 
-/// The numbers that were handled of each partition, in their order.
+/// Handled event numbers of each partition, in order.
 type Numbers = BTreeMap<u32, Vec<u32>>;
 
-/// Handles the next event; false: it is to end.
+/// Handles the next event. Returns false once the consumer is stopped.
 async fn handle(consumer: &mut GroupConsumer, handled: &Mutex<Numbers>) -> bool {
-    let Some(event) = consumer.next().await.expect("the group goes on") else { return false };
+    let Some(event) = consumer.next().await.expect("the consumer does not fail") else { return false };
     assert!(!event.may_be_repeated, "nobody went without a word: {event:?}");
     let value = event.value.as_deref().expect("a value");
     let number = std::str::from_utf8(value).expect("text").parse().expect("a number");
-    let mut handled = handled.lock().expect("nobody panics with it");
+    let mut handled = handled.lock().expect("the lock is not poisoned");
     handled.entry(event.lane.partition.0).or_default().push(number);
     true
 }
@@ -100,28 +100,28 @@ fn all(partitions: std::ops::Range<u32>, numbers: std::ops::Range<u32>) -> Numbe
     partitions.map(|partition| (partition, numbers.clone().collect())).collect()
 }
 
-/// Waits until exactly these are handled, by whomever.
+/// Waits until exactly the expected events have been handled, by any member.
 async fn until_handled(handled: &Mutex<Numbers>, expected: &Numbers) {
-    let now = || handled.lock().expect("nobody panics with it").clone();
+    let now = || handled.lock().expect("the lock is not poisoned").clone();
     let is_so = async {
         while now() != *expected {
             sleep(LOOK_EVERY).await;
         }
     };
-    timeout(WITHIN, is_so).await.unwrap_or_else(|_| panic!("{:?} is handled", now()));
+    timeout(WITHIN, is_so).await.unwrap_or_else(|_| panic!("timed out; handled so far: {:?}", now()));
 }
 
 async fn work(mut consumer: GroupConsumer, handled: Arc<Mutex<Numbers>>) {
     while handle(&mut consumer, &handled).await {}
-    consumer.close().await.expect("what was handled is committed");
+    consumer.close().await.expect("the final commit succeeds");
 }
 
 async fn pause_share_and_stop(client: Client) {
-    let publisher = client.publisher(STREAM, PublisherOptions::default()).await.expect("the stream is known");
+    let publisher = client.publisher(STREAM, PublisherOptions::default()).await.expect("the stream exists");
     let (diary, handled) = (Diary::default(), Arc::new(Mutex::new(Numbers::new())));
     let join = async |who| {
         let joining = client.group_consumer(STREAM, GROUP, diary.options(who));
-        joining.await.expect("the group has room")
+        joining.await.expect("the member joins the group")
     };
     let mut first = join("the first").await;
     publish(&publisher, 0..SOME).await;
@@ -129,7 +129,7 @@ async fn pause_share_and_stop(client: Client) {
         assert!(handle(&mut first, &handled).await);
     }
 
-    // One partition pauses, and the others go on.
+    // Pause one partition. The others continue.
     first.pause(&[Partition(0)]);
     publish(&publisher, SOME..2 * SOME).await;
     for _ in 0..(PARTITIONS - 1) * SOME {
@@ -137,15 +137,15 @@ async fn pause_share_and_stop(client: Client) {
     }
     let mut expected = all(1..PARTITIONS, 0..2 * SOME);
     expected.extend(all(0..1, 0..SOME));
-    assert_eq!(*handled.lock().expect("nobody panics with it"), expected);
+    assert_eq!(*handled.lock().expect("the lock is not poisoned"), expected);
     assert!(timeout(SHORTLY, first.next()).await.is_err(), "nothing else comes");
     first.resume(&[Partition(0)]);
     for _ in 0..SOME {
         assert!(handle(&mut first, &handled).await);
     }
-    assert_eq!(*handled.lock().expect("nobody panics with it"), all(0..PARTITIONS, 0..2 * SOME));
+    assert_eq!(*handled.lock().expect("the lock is not poisoned"), all(0..PARTITIONS, 0..2 * SOME));
 
-    // Another member gets its share, and the rest when the first one stops.
+    // A second member gets half of the partitions, and the rest when the first stops.
     let second = join("the second").await;
     let (stop_first, stop_second) = (first.stopper(), second.stopper());
     let first = tokio::spawn(work(first, Arc::clone(&handled)));
@@ -154,12 +154,12 @@ async fn pause_share_and_stop(client: Client) {
     publish(&publisher, 2 * SOME..3 * SOME).await;
     until_handled(&handled, &all(0..PARTITIONS, 0..3 * SOME)).await;
     stop_first.stop();
-    first.await.expect("it ends in order");
+    first.await.expect("the member stops cleanly");
     let rest = diary.until_gets("the second", PARTITIONS as usize / 2).await;
     publish(&publisher, 3 * SOME..4 * SOME).await;
     until_handled(&handled, &all(0..PARTITIONS, 0..4 * SOME)).await;
     stop_second.stop();
-    second.await.expect("it ends in order");
+    second.await.expect("the member stops cleanly");
 
     let every: BTreeSet<u32> = (0..PARTITIONS).collect();
     assert_eq!(&share | &rest, every);

@@ -1,5 +1,5 @@
-//! Usage under faults: clerks and leaders are killed, a region is restored or away for long, a clock is years ahead. What is billed is what the logs hold,
-//! and every region comes to the same.
+//! Tests metering under faults: killed usage writers and leaders, a restored or long-absent region, and a clock that is
+//! years ahead. Billed usage must match the logs, and all regions must agree.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -15,7 +15,7 @@ const STREAM: &str = "orders";
 const PARTITIONS: u32 = 4;
 const WITHIN: Duration = Duration::from_secs(120);
 const WINDOW: Duration = Duration::from_secs(1);
-/// Events a second, in each region.
+/// Events per second in each region.
 const RATE: u32 = 200;
 const CARD: &str = r#"
 currency = "USD"
@@ -75,14 +75,14 @@ impl ClusterClock {
     }
 }
 
-/// A world that is metered, and who asks it.
+/// A cluster with metering enabled, and a runtime for its clients.
 struct Billed {
     world: World,
     runtime: Runtime,
 }
 
 impl Billed {
-    /// Begins to meter, with an organisation that has prices and a stream.
+    /// Enables metering and creates a rate card, an organisation and a stream.
     fn begin(world: World) -> Self {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let billed =
@@ -90,7 +90,7 @@ impl Billed {
         let tenants = vec![v1::OrganisationTenant { name: "default".into(), ..Default::default() }];
         let acme =
             v1::Organisation { name: "acme".into(), tenants, rate_card: "list".into(), ..Default::default() };
-        // Each node has said which feature level it knows by then.
+        // Retry until every node has reported its feature level.
         until("metering begins", WITHIN, || {
             billed.ask("us", async |admin| admin.start_metering(WINDOW).await).map_err(text)
         });
@@ -118,7 +118,7 @@ impl Billed {
         Load::start(&self.runtime, &self.world, region, STREAM, RATE, numbers())
     }
 
-    /// The node that seals a region's windows: it alone shows how far that is.
+    /// Returns the node that seals a region's windows. Only that node exports the unsealed-time metric.
     fn clerk(&self, region: &str) -> String {
         let seals = |node: &String| {
             let shown = get(self.world.admin(node), "/metrics").map(|(_, text)| text).unwrap_or_default();
@@ -129,13 +129,13 @@ impl Billed {
         })
     }
 
-    /// How far all regions have sealed their windows, as one of them knows.
+    /// Returns the time up to which all regions have sealed their windows, according to `region`.
     fn sealed_through(&self, region: &str) -> Result<u64, String> {
         let metering = self.ask(region, async |admin| admin.metering().await).map_err(text)?;
         metering.regions.iter().map(|region| region.through_ms).min().ok_or("no regions".to_owned())
     }
 
-    /// Waits until all regions have sealed the windows before a time.
+    /// Waits until all regions have sealed the windows before `time_ms`.
     fn until_sealed(&self, region: &str, time_ms: u64) {
         until("windows are sealed", WITHIN, || match self.sealed_through(region)? {
             through if through >= time_ms => Ok(()),
@@ -143,7 +143,7 @@ impl Billed {
         });
     }
 
-    /// What a region says that a stream has used of a meter, by the region where that was.
+    /// Queries a region for a stream's usage of a meter, grouped by the region where it occurred.
     fn used(
         &self,
         asked: &str,
@@ -159,7 +159,7 @@ impl Billed {
         Ok(rows.into_iter().filter_map(counted).collect())
     }
 
-    /// The bytes that a stream's lanes hold, by the region that wrote them.
+    /// Returns the bytes in a stream's lanes, by origin region.
     fn logged(&self, stream: &str) -> BTreeMap<String, u64> {
         self.world.agree(stream, WITHIN);
         let mut bytes = BTreeMap::new();
@@ -201,7 +201,7 @@ impl Billed {
         });
     }
 
-    /// A region computes the invoice again and comes to the same bytes, and finds no difference that it cannot explain. The invoice.
+    /// Asserts that `region` recomputes an identical invoice and finds no unexplained differences. Returns the invoice.
     fn proves(&self, region: &str, month: &str) -> v1::Invoice {
         let named = || v1::InvoiceRef { number: "INV-000001".into(), ..Default::default() };
         let checked = until("the invoice is replayed", WITHIN, || {
@@ -212,7 +212,7 @@ impl Billed {
         self.has_no_alarm(region, month);
         let format = v1::get_invoice_request::Format::Unspecified;
         let invoice =
-            self.ask(region, async |admin| admin.invoice(named(), format).await).expect("it is there");
+            self.ask(region, async |admin| admin.invoice(named(), format).await).expect("the invoice exists");
         invoice.invoice.expect("an invoice")
     }
 }
@@ -221,7 +221,7 @@ fn text(error: SdkError) -> String {
     error.to_string()
 }
 
-/// How much of a meter an invoice bills.
+/// Returns the quantity of a meter that an invoice bills.
 fn billed_of(invoice: &v1::Invoice, meter: &str) -> u64 {
     let lines = invoice.lines.iter().filter(|line| line.meter == meter);
     lines.map(|line| line.counted.parse::<u64>().expect("a number")).sum()
@@ -231,7 +231,7 @@ fn lines(count: usize) -> Vec<String> {
     (0..count).map(|number| format!(r#"{{"line":{number}}}"#)).collect()
 }
 
-/// Each region's clerk and another node are killed in turn, while both regions publish and read.
+/// Kills each region's usage writer and another leader in turn, while both regions publish and read.
 fn kill_under_load(billed: &mut Billed) {
     let mut loads = ["us", "eu"].map(|region| billed.load(region));
     for region in ["us", "eu"] {
@@ -251,14 +251,15 @@ fn kill_under_load(billed: &mut Billed) {
     }
 }
 
-/// Two of the three disks of us are lost. Before it is restored, the node that is left serves a reader, and cannot report that.
+/// Loses two of the three disks of us and restores the region. Before the restore, the surviving node serves a read
+/// whose usage it cannot report.
 fn restore_after_a_read(billed: &mut Billed, stream: &str) {
     let lost = ["us-1", "us-2"];
     lost.iter().for_each(|node| billed.world.kill9(node));
     billed.runtime.block_on(async {
         let client = billed.client(&["us-3".to_owned()]);
         let mut reader = client.consumer(stream, ConsumerOptions::default()).expect("a reader");
-        while !matches!(reader.next().await.expect("what is held is read"), Item::Event(_)) {}
+        while !matches!(reader.next().await.expect("the survivor serves its stored events"), Item::Event(_)) {}
     });
     let world = &mut billed.world;
     let mut nodes = vec!["us-3".to_owned()];
@@ -280,7 +281,7 @@ fn what_is_billed_is_what_the_logs_hold_after_kills_and_a_restore() {
     billed.world.create_stream("read-once", 1);
     billed.world.publish("us", "read-once", &lines(1), &[]);
     kill_under_load(&mut billed);
-    // What only the lost disks had would be gone from the log, and still have been used.
+    // Wait for mirroring first. Events held only on the lost disks would be billed but missing from the log.
     let (before, read_once) = (billed.logged(STREAM), billed.logged("read-once"));
     restore_after_a_read(&mut billed, "read-once");
     for region in ["us", "eu"] {
@@ -308,14 +309,14 @@ fn what_is_billed_is_what_the_logs_hold_after_kills_and_a_restore() {
 
     let month = billed.ask("us", async |admin| admin.usage(Default::default()).await).expect("usage").month;
     assert_eq!(month, MONTH.0);
-    billed.seal(&month, true).expect("it is sealed");
+    billed.seal(&month, true).expect("the month is sealed");
     let invoice = billed.proves("us", &month);
     assert_eq!(billed.proves("eu", &month), invoice);
     let all = ingress.values().chain(read_once.values()).sum::<u64>();
     assert_eq!((billed_of(&invoice, "ingress"), billed_of(&invoice, "transfer")), (all, all));
 }
 
-/// What is not kept leaves the disks at once, also where another region has not read it.
+/// Configures nodes to delete expired events immediately, even if another region has not read them.
 fn drop_at_once(table: &mut toml::Table) {
     let storage = table.entry("storage").or_insert_with(|| toml::Table::new().into());
     let settings =
@@ -351,7 +352,7 @@ fn a_region_that_was_away_pays_no_transfer_for_what_it_never_fetched() {
         let ended = search.arg(billed.world.node_folder("us").join("volume")).status().expect("a grep");
         if ended.code() == Some(1) { Ok(()) } else { Err("they are there".to_owned()) }
     });
-    // The newest are in its memory, too.
+    // Restart us, because recent events are also cached in memory.
     billed.world.terminate("us");
     billed.world.launch("us");
     billed.world.start_again("eu");
@@ -377,7 +378,7 @@ fn a_region_that_was_away_pays_no_transfer_for_what_it_never_fetched() {
 #[test]
 fn a_clock_that_is_years_ahead_seals_nothing_and_a_month_is_sealed_once_it_is_over() {
     let (month, end) = MONTH;
-    // Far enough from the end for a slow machine.
+    // Start far enough from the month's end for a slow machine.
     let reference = ClusterClock::starting_at(end - 900);
     let mut world = reference.start_world(Setup { regions: &["us"], wan: "", settings: None }, 3);
     let off = reference.offset;
@@ -398,7 +399,7 @@ fn a_clock_that_is_years_ahead_seals_nothing_and_a_month_is_sealed_once_it_is_ov
     load.next_answer(&billed.runtime);
     let ahead = &clocks[&billed.clerk("us")];
     ahead.step(off + TEN_YEARS).expect("a file");
-    // Its process sees that within a second. Windows are sealed meanwhile, by the others' clocks.
+    // The process sees the jump within a second. Windows are still sealed by the other nodes' clocks.
     billed.until_sealed("us", reference.now_ms() + 4000);
     load.finish(&billed.runtime);
     let june = billed.logged(STREAM);
@@ -415,7 +416,7 @@ fn a_clock_that_is_years_ahead_seals_nothing_and_a_month_is_sealed_once_it_is_ov
     billed.world.publish("us", STREAM, &lines(50), &[]);
     let july = [("us".to_owned(), billed.logged(STREAM)["us"] - june["us"])].into();
     billed.until_used("us", "2026-07", (STREAM, "ingress"), &july);
-    billed.seal(month, false).expect("it is over");
+    billed.seal(month, false).expect("the finished month is sealed");
     let invoice = billed.proves("us", month);
     assert_eq!((invoice.early, billed_of(&invoice, "ingress")), (false, june["us"]));
 }

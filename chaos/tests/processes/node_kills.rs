@@ -1,8 +1,8 @@
-//! Regions of several nodes, whose nodes die, stop and are taken out of use while events flow.
+//! Tests multi-node regions whose nodes are killed, paused and removed under load.
 //!
-//! A region of three lives with any two, so here nobody who publishes sees an error, and what was acknowledged is
-//! there: each event once, in order, the same bytes everywhere. `MERIDIAN_NODE_KILLS=all` takes all 336,776 flights
-//! instead of a part of them.
+//! A region of three nodes tolerates one failure, so publishers see no errors, and every acknowledged event is stored
+//! once, in order and identically everywhere. `MERIDIAN_NODE_KILLS=all` publishes all 336,776 flights instead of a
+//! subset.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,16 +22,16 @@ use crate::support::tolerate_long_pauses;
 const STREAM: &str = "node-kills";
 const KILL_EVERY: Duration = Duration::from_secs(4);
 const DEAD_FOR: Duration = Duration::from_secs(2);
-/// Longer than anything that the region itself waits for.
+/// Longer than any of the region's own timeouts.
 const STOPPED_FOR: Duration = Duration::from_secs(6);
 const WITHIN: Duration = Duration::from_secs(120);
-/// Events of each airport, where not all are taken, and how many a second.
+/// Event count and events per second for each airport when publishing a subset.
 const PART: (usize, u32) = (9_000, 700);
-/// How many a second where all are taken.
+/// Events per second when publishing all flights.
 const ALL_RATE: u32 = 1200;
-/// Events a second beside an operator's commands.
+/// Events per second during operator commands.
 const RATE: u32 = 400;
-/// Events that are there before, so that a replica is not made in no time; and how many a second.
+/// Count and rate of events published in advance, so that creating a replica takes measurable time.
 const BEFORE: (usize, u32) = (20_000, 20_000);
 
 fn runtime() -> Runtime {
@@ -102,8 +102,8 @@ fn nodes_die_again_and_again_and_every_region_gives_back_every_line() {
     }
 }
 
-/// Every node has every lane to its end, and all have the same bytes on their disks: `verify` asks a region, not each of
-/// its nodes. There are as many nodes as replicas.
+/// Asserts that every node has every lane in full, with identical bytes on disk. `verify` only queries one node per
+/// region. Requires as many nodes as replicas.
 fn replicas_agree(runtime: &Runtime, world: &World, report: &Report) {
     let mut digests: BTreeMap<Lane, (u64, [u8; 32])> = BTreeMap::new();
     for node in world.names() {
@@ -120,7 +120,7 @@ fn replicas_agree(runtime: &Runtime, world: &World, report: &Report) {
         });
         for LaneExtent { lane, start, end, .. } in lanes {
             let digest = runtime.block_on(client.admin().digest(STREAM, lane, start, end));
-            let digest = digest.expect("it can be read");
+            let digest = digest.expect("the digest request succeeds");
             assert_eq!(digest.damaged, None, "{node}, {lane}");
             let known = *digests.entry(lane).or_insert((end.0, digest.blake3));
             assert!(known == (end.0, digest.blake3), "{node} has other bytes in {lane}");
@@ -129,8 +129,8 @@ fn replicas_agree(runtime: &Runtime, world: &World, report: &Report) {
     assert_eq!(digests.len(), report.lanes.len());
 }
 
-/// SIGKILLs some node every four seconds until all is published, starts it again two seconds later, and waits until all
-/// are ready. A region of which a node is not ready yet loses no other.
+/// Kills a random node every four seconds until publishing finishes, and restarts it two seconds later. A region loses
+/// no second node until the first is ready. Returns the number of kills once all nodes are ready.
 fn keep_killing(world: &mut World, loads: &[Load], rng: &mut StdRng) -> u32 {
     let regions = world.regions();
     let mut draw = |world: &World| {
@@ -170,7 +170,7 @@ fn keep_killing(world: &mut World, loads: &[Load], rng: &mut StdRng) -> u32 {
     kills
 }
 
-/// The shard of a stream's partition in its own region.
+/// Returns the shard that holds a partition in its origin region.
 fn shard(world: &World, region: &str, stream: &str, partition: u32) -> ShardRow {
     let row: serde_json::Value =
         world.cli(&["stream", "get", stream, "--region", region, "--json"]).ok().json();
@@ -182,7 +182,7 @@ fn shard(world: &World, region: &str, stream: &str, partition: u32) -> ShardRow 
 }
 
 fn leader(world: &World, row: &ShardRow) -> String {
-    world.name_of(row.leader.expect("a settled shard is led"))
+    world.name_of(row.leader.expect("a settled shard has a leader"))
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn publishing_to_a_shard_resumes_when_its_leader_dies_and_when_it_stops() {
     let first = leader(&world, &before);
     world.kill9(&first);
     let resumed = load.next_answer(&runtime);
-    // While the first one is dead: another leads.
+    // Another node leads while the first is dead.
     let after = shard(&world, "us", STREAM, 0);
     assert!(after.leader != before.leader && after.epoch > before.epoch, "{before:?}, then {after:?}");
     say(&format!("node_kills: {first} killed, which led {}: resumed after {resumed:.2?}", before.name()));
@@ -208,7 +208,7 @@ fn publishing_to_a_shard_resumes_when_its_leader_dies_and_when_it_stops() {
     world.pause(&second);
     let stopped = Instant::now();
     let resumed = load.next_answer(&runtime);
-    // It stands still yet, so another acknowledged that.
+    // The node is still paused, so another leader sent that acknowledgement.
     let after = shard(&world, "us", STREAM, 0);
     assert!(after.leader != before.leader && after.epoch > before.epoch, "{before:?}, then {after:?}");
     while stopped.elapsed() < STOPPED_FOR {
@@ -232,7 +232,7 @@ fn publishing_to_a_shard_resumes_when_its_leader_dies_and_when_it_stops() {
     say(&format!("node_kills: {} events, silent for at most {:.2?}", acked.len(), longest_silence(&acked)));
 }
 
-/// What an operator decides about: who has replicas of each shard, and who leads it.
+/// The replica set and leadership of each shard.
 type Places = BTreeMap<(String, u32), (Vec<u32>, Option<u32>, u32, bool, Option<u32>, u32)>;
 
 fn places(world: &World) -> Places {
@@ -243,7 +243,7 @@ fn places(world: &World) -> Places {
     world.shards("us").into_iter().map(place).collect()
 }
 
-/// A command is refused with its reason, and changes nothing.
+/// Asserts that a command fails with the given messages and leaves placement unchanged.
 #[track_caller]
 fn refused(world: &World, command: &[&str], why: &[&str]) {
     let before = places(world);
@@ -257,7 +257,7 @@ fn moving<'a>(shard: &'a str, from: &'a str, to: &'a str) -> [&'a str; 8] {
 
 #[test]
 fn the_last_replica_is_neither_drained_nor_removed() {
-    // `refused` compares epochs.
+    // Prevent elections, because `assert_rejected` compares epochs.
     let world = World::start(Setup { regions: &["us"], wan: "", settings: Some(tolerate_long_pauses) });
     let _ = world.settled_shards("us");
     let node = world.id_of("us").to_string();
@@ -266,7 +266,7 @@ fn the_last_replica_is_neither_drained_nor_removed() {
     assert_eq!(world.nodes_listed("us")[0].draining, Some(false));
 }
 
-/// A node is taken for dead only after so long that a command reaches its region before, on any machine.
+/// Raises the failure timeout, so that a command arrives before a paused node is declared dead, even on a slow machine.
 fn slow_to_bury(table: &mut toml::Table) {
     let placement = table.entry("placement").or_insert_with(|| toml::Table::new().into());
     let placement = placement.as_table_mut().expect("a section");
@@ -282,32 +282,32 @@ fn operators_are_refused_what_cannot_be_and_a_node_is_taken_out_under_load() {
     let all: Vec<u32> = world.names().iter().map(|name| world.id_of(name)).collect();
     let rows = world.settled_shards("us");
     assert!(rows.iter().all(|row| row.members.len() == 3), "{rows:?}");
-    // Commands ask the first node first, and the newcomer will stand still.
-    let row = rows.into_iter().find(|row| row.members.contains(&all[0])).expect("it has replicas");
-    let spare = *all.iter().find(|node| !row.members.contains(node)).expect("three of four have a replica");
+    // Commands contact the first node first, so it must not be the target that gets paused.
+    let row = rows.into_iter().find(|row| row.members.contains(&all[0])).expect("the first node has a replica");
+    let spare = *all.iter().find(|node| !row.members.contains(node)).expect("one of the four nodes has no replica");
     let (name, spare_name) = (row.name(), world.name_of(spare));
     let (member, other) = (row.members[0].to_string(), row.members[1].to_string());
     let to = spare.to_string();
 
-    // What is not there.
+    // Unknown shards, regions and nodes.
     refused(&world, &moving("us/99", "1", "2"), &["us/0 to us/15, not us/99"]);
     refused(&world, &moving("sa/0", "1", "2"), &["region \"sa\" does not exist"]);
     refused(&world, &moving("us/0", "99", "2"), &["node 99 does not exist"]);
     refused(&world, &moving(&name, &member, "99"), &["node 99 is not in this region"]);
     refused(&world, &["node", "drain", "99"], &["node 99 does not exist"]);
     refused(&world, &["node", "remove", "99"], &["node 99 does not exist"]);
-    // What makes no sense.
+    // Invalid operations.
     refused(&world, &moving(&name, &member, &other), &["has a replica of shard", "already"]);
     refused(&world, &["node", "remove", &member], &["is still assigned to", "drain it and wait"]);
 
-    // A move that is done already: where it was to go there is a replica, and none where it came from.
+    // A move that is already complete: the target has a replica and the source has none.
     let before = places(&world);
     let done = world.cli(&moving(&name, &to, &member)).ok();
     assert!(done.stderr.contains("already"), "{}", done.stderr);
     assert_eq!(places(&world), before);
 
-    // A move that cannot be finished yet, because the newcomer stands still. The same again is no mistake, another is.
-    let of_name = || world.shards("us").into_iter().find(|now| now.name() == name).expect("it is listed");
+    // A move that cannot finish because the target is paused. Repeating it succeeds, but a different move fails.
+    let of_name = || world.shards("us").into_iter().find(|now| now.name() == name).expect("the shard is listed");
     world.pause(&spare_name);
     for _ in 0..2 {
         let _ = world.cli(&moving(&name, &member, &to)).ok();
@@ -332,7 +332,7 @@ fn operators_are_refused_what_cannot_be_and_a_node_is_taken_out_under_load() {
         if now.members == wanted && !now.changing { Ok(()) } else { Err(format!("{now:?}")) }
     });
 
-    // A move to a node that is dead.
+    // A move to a dead node.
     let gone = row.members[0];
     let gone_name = world.name_of(gone);
     world.kill9(&gone_name);
@@ -350,7 +350,7 @@ fn operators_are_refused_what_cannot_be_and_a_node_is_taken_out_under_load() {
     one_is_taken_out_under_load(&mut world, &runtime, &all);
 }
 
-/// Two are drained at once, of which one can be; that one is emptied, and removed, while events flow.
+/// Drains two nodes concurrently, of which only one can succeed, and removes that node under load.
 fn one_is_taken_out_under_load(world: &mut World, runtime: &Runtime, all: &[u32]) {
     let before = Load::start(runtime, world, "us", STREAM, BEFORE.1, numbers().take(BEFORE.0));
     let mut acked = before.finish_all(runtime);
@@ -363,7 +363,7 @@ fn one_is_taken_out_under_load(world: &mut World, runtime: &Runtime, all: &[u32]
     let drained = match [ended[0].code, ended[1].code] {
         [Some(0), Some(_)] => 0,
         [Some(_), Some(0)] => 1,
-        codes => panic!("one can be drained: {codes:?}: {ended:?}"),
+        codes => panic!("exactly one drain should succeed: {codes:?}: {ended:?}"),
     };
     let _ = ended[1 - drained].clone().failed_saying(&["without node", "there are 2 active nodes"]);
     let (node, id) = (all[drained], all[drained].to_string());

@@ -1,5 +1,4 @@
-//! Nodes that are added to a running cluster, take replicas, move, and replace others that are gone for good, while events
-//! flow: nobody who publishes sees an error, and every event is there once.
+//! Tests adding, readdressing and replacing nodes under load. Publishers see no errors, and every event is stored once.
 
 use std::time::Duration;
 
@@ -26,7 +25,7 @@ fn listed(world: &World, node: u32) -> Option<NodeRow> {
     world.nodes_listed("us").into_iter().find(|row| row.node == node)
 }
 
-/// Formats, starts and admits a node, in that order, and waits until it takes part.
+/// Formats, starts and admits a node, in that order, and waits until it has joined.
 fn add(world: &mut World, name: &str, more: &[&str]) {
     let _ = world.with_config(&["format"], name).ok();
     world.launch(name);
@@ -54,7 +53,7 @@ fn take_out(world: &World, name: &str) {
     let id = node.to_string();
     let _ = world.cli(&["node", "drain", &id]).ok();
     until(&format!("{name} is empty"), WITHIN, || {
-        // While members change, the old ones count as well.
+        // During a membership change, the previous members still count.
         let uses = |row: &ShardRow| row.changing || row.uses(node);
         let used: Vec<ShardRow> = world.shards("us").into_iter().filter(uses).collect();
         if used.is_empty() { Ok(()) } else { Err(format!("{used:?}")) }
@@ -73,7 +72,7 @@ fn nodes_are_added_under_load_and_replace_those_that_are_gone_for_good() {
     let mut load = Load::start(&runtime, &world, "us", STREAM, RATE, numbers());
     load.next_answer(&runtime);
 
-    // A fourth comes, and replicas are moved to it.
+    // Add a fourth node and move replicas to it.
     let fourth = world.prepare_node("us");
     add(&mut world, &fourth, &[]);
     let to = world.id_of(&fourth);
@@ -91,7 +90,7 @@ fn nodes_are_added_under_load_and_replace_those_that_are_gone_for_good() {
     });
     load.next_answer(&runtime);
 
-    // It takes the first one's place, for good.
+    // Permanently remove the first node.
     take_out(&world, "us-1");
     world.kill9("us-1");
     load.next_answer(&runtime);
@@ -103,7 +102,7 @@ fn nodes_are_added_under_load_and_replace_those_that_are_gone_for_good() {
     assert!(said.contains("was permanently removed"), "{said}");
     load.next_answer(&runtime);
 
-    // It moves to other addresses, and is followed there.
+    // Change the fourth node's addresses. The cluster must follow.
     world.terminate(&fourth);
     world.move_node(&fourth);
     let _ = world.with_config(&["node", "add"], &fourth).ok();
@@ -117,7 +116,7 @@ fn nodes_are_added_under_load_and_replace_those_that_are_gone_for_good() {
     let _ = world.settled_shards("us");
     load.next_answer(&runtime);
 
-    // The second dies and stays dead; a fifth replaces it.
+    // Kill the second node permanently and replace it with a fifth.
     world.kill9("us-2");
     load.next_answer(&runtime);
     let fifth = world.prepare_node("us");
@@ -127,11 +126,11 @@ fn nodes_are_added_under_load_and_replace_those_that_are_gone_for_good() {
         let row = listed(&world, dead);
         if row.is_none() { Ok(()) } else { Err(format!("{row:?} {:?}", world.shards("us"))) }
     });
-    // Answered once no Raft group counts on it: before that another one must not fail.
+    // This returns once no Raft group includes the node. Until then, no other node may fail.
     let _ = world.cli(&["node", "remove", &dead.to_string(), "--region", "us"]).ok();
     load.next_answer(&runtime);
 
-    // Three are left, of which any may fail.
+    // Three nodes remain, and any one of them may fail.
     let left = ["us-3", &fourth, &fifth].map(|name| world.id_of(name));
     for row in world.settled_shards("us") {
         assert_eq!(row.members, left, "{row:?}");
@@ -150,7 +149,7 @@ fn nodes_are_added_under_load_and_replace_those_that_are_gone_for_good() {
     ));
 }
 
-/// Everything that is refused is refused with its reason, and changes nothing.
+/// Every invalid `node add` fails with a reason and changes nothing.
 #[test]
 fn what_cannot_be_added_is_refused() {
     let mut world = World::start_with(one_region(), 3);
@@ -192,8 +191,8 @@ fn what_cannot_be_added_is_refused() {
     }
     let _ = world.cli(&["node", "add", "4", "--region", "us"]).failed_saying(&["--disk"]);
 
-    // A folder of another cluster.
-    let ours = std::fs::read_to_string(world.config(&fourth)).expect("it was written");
+    // A directory formatted for another cluster.
+    let ours = std::fs::read_to_string(world.config(&fourth)).expect("node.toml is readable");
     world.edit_config(&fourth, |table| {
         table["cluster"]["uuid"] = "00000000-0000-4000-8000-00000000000c".into();
     });
@@ -202,12 +201,12 @@ fn what_cannot_be_added_is_refused() {
         .with_config(&["node", "add"], &fourth)
         .failed_saying(&["was formatted for cluster", "this is cluster"]);
     assert_eq!(world.nodes_listed("us"), before);
-    std::fs::write(world.config(&fourth), ours).expect("it can be written");
+    std::fs::write(world.config(&fourth), ours).expect("node.toml is writable");
     let _ = world.with_config(&["node", "add"], &fourth).failed_saying(&["belongs to cluster"]);
 
-    // One that never comes holds nobody up: it is no part of its region, and can be taken back.
+    // A node that never starts blocks nothing: it has not joined its region and can be removed.
     let _ = add("4", "us", disk, peer, client).ok();
-    let row = listed(&world, 4).expect("it is listed");
+    let row = listed(&world, 4).expect("the node is listed");
     assert_eq!((row.joined, row.live), (Some(false), Some(false)), "{row:?}");
     let other = "00000000-0000-4000-8000-0000000000d5";
     let _ = add("5", "us", disk, "http://127.0.0.1:3", "http://127.0.0.1:4")

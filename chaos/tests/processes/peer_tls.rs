@@ -1,5 +1,5 @@
-//! A running cluster goes from plain text to TLS between its nodes, one node after the other, while events flow. Then certificates are
-//! replaced and one is revoked. Nobody who publishes sees an error, and every event is there once.
+//! Migrates a running cluster from plaintext to peer TLS, node by node and under load, then rotates certificates and
+//! revokes one. Publishers see no errors, and every event is stored once.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,11 +11,11 @@ use meridian_types::{ClusterUuid, NodeId};
 const STREAM: &str = "peer-tls";
 const RATE: u32 = 300;
 const WITHIN: Duration = Duration::from_secs(60);
-/// How long a connection may last after its certificate was revoked.
+/// Maximum time for which a connection may outlive the revocation of its certificate.
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// What a file says of its cluster.
+/// Reads the cluster UUID from a configuration file.
 fn cluster_of(config: &Path) -> ClusterUuid {
     let text = std::fs::read_to_string(config).expect("a configuration");
     let table: toml::Table = text.parse().expect("TOML");
@@ -36,7 +36,7 @@ impl Certificates {
         this
     }
 
-    /// A new certificate and key for a node, in its folder.
+    /// Writes a new certificate and key to a node's directory.
     fn issue(&self, world: &World, node: &str) {
         let name = NodeName { cluster: self.cluster, node: NodeId(world.id_of(node)) };
         let issued =
@@ -51,11 +51,11 @@ impl Certificates {
     }
 }
 
-/// A number that a node's admin listener shows.
+/// Returns the value of a node's metric.
 fn metric(world: &World, node: &str, name: &str) -> i64 {
     let (_, text) = get(world.admin(node), "/metrics").expect("it answers");
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
-    line.unwrap_or_else(|| panic!("{node} shows no {name}:\n{text}"))
+    line.unwrap_or_else(|| panic!("{node} does not export {name}:\n{text}"))
 }
 
 #[test]
@@ -88,15 +88,15 @@ fn a_cluster_moves_to_tls_node_by_node_under_load() {
                 table.insert("tls".to_owned(), tls.into());
             });
             world.start_again(&node);
-            // The next one may only go once this one has all again.
+            // Wait until this node has caught up before stopping the next.
             let _ = world.settled_shards("us");
             load.next_answer(&runtime);
         }
     }
 
-    // New certificates, one after the other: files are read again, and nothing ends.
+    // Rotate the certificates one by one. Nodes reload them without dropping connections.
     let of_third =
-        || CertificateNames::of_file(&world.node_folder("us-3").join("peer.crt")).expect("it is there");
+        || CertificateNames::of_file(&world.node_folder("us-3").join("peer.crt")).expect("the certificate exists");
     let first = of_third();
     for node in world.names() {
         certificates.issue(&world, &node);
@@ -111,7 +111,8 @@ fn a_cluster_moves_to_tls_node_by_node_under_load() {
         assert_eq!(refused, 0, "{node}: {}", world.log_tail(&node));
     }
 
-    // One node's are revoked, that too with which its connections were made: nobody hears it any more, and the others go on.
+    // Revoke both certificates of one node, including the one that its connections use. It is cut off and the others
+    // continue.
     certificates.revoke(&world, &[first, of_third()]);
     let (begun, out) = (Instant::now(), world.id_of("us-3"));
     until("the revoked node is out", WITHIN, || {
@@ -121,13 +122,13 @@ fn a_cluster_moves_to_tls_node_by_node_under_load() {
     let ended = begun.elapsed();
     load.next_answer(&runtime);
 
-    // With another certificate it is back.
+    // The node rejoins with a new certificate.
     certificates.issue(&world, "us-3");
     let _ = world.settled_shards("us");
     load.next_answer(&runtime);
     let acked = load.finish(&runtime);
     holds_exactly(&world, "us", STREAM, &acked);
-    // It is taken for dead a second after it was last heard.
+    // A node is declared dead one second after its last heartbeat.
     assert!(ended < ENDS_WITHIN + Duration::from_secs(2), "{ended:?}");
     let (moving, after): (Vec<Acked>, Vec<Acked>) = acked.into_iter().partition(|acked| acked.at < begun);
     say(&format!(

@@ -1,5 +1,5 @@
-//! Dashboards and alert rules (infra/observability) on a real Prometheus: they name what nodes have, each rule raises its alert in time,
-//! and a killed region is heard of.
+//! Tests the dashboards and alert rules in infra/observability against a real Prometheus. They must use existing
+//! metrics, each rule must fire on time, and a killed region must raise an alert.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 const WITHIN: Duration = Duration::from_secs(60);
 const ALERT: &str = "MeridianRegionOutOfReach";
-/// What Prometheus itself adds to each series of a node.
+/// Labels that Prometheus adds to every scraped series.
 const TARGET: [&str; 2] = ["job", "instance"];
 
 fn root() -> PathBuf {
@@ -22,7 +22,7 @@ fn read(name: &str) -> String {
     std::fs::read_to_string(root().join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// A program that `infra/observability/fetch.sh` brought.
+/// Returns the path of a tool downloaded by `infra/observability/fetch.sh`, or skips the test if it is missing.
 fn program(name: &str, test: &str) -> Option<PathBuf> {
     let build = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from);
     let build = build.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian")));
@@ -41,7 +41,7 @@ fn run(program: &Path, arguments: &[&str], folder: &Path) -> Ended {
     ended
 }
 
-/// A row of the manual's table, which is made from the code.
+/// A row of the metrics reference, which is generated from the code.
 struct Metric {
     name: String,
     is_histogram: bool,
@@ -52,7 +52,7 @@ fn metrics() -> Vec<Metric> {
     let page = read("docs/reference/metrics.md");
     let metric = |row: &str| {
         let cells: Vec<&str> = row.strip_prefix("| `")?.split(" | ").collect();
-        // Old names have fewer.
+        // Rows for old metric names have fewer cells.
         let [name, kind, labels, _] = cells[..] else { return None };
         Some(Metric {
             name: name.trim_end_matches('`').to_owned(),
@@ -79,7 +79,7 @@ fn each_alert_has_a_place_in_the_runbook_and_a_test_with_series_that_exist() {
     for alert in alerts {
         assert!(tests.contains(&format!("alertname=\"{alert}\"")), "{alert} has no test");
     }
-    // A rule that named another metric would not raise its alert there.
+    // The rule tests use only real series, so a rule with a wrong metric name fails its test.
     let metrics = metrics();
     for series in tests.split("series: '").skip(1).filter_map(|rest| rest.split('\'').next()) {
         let (name, labels) = series.trim_end_matches('}').split_once('{').expect("labels");
@@ -108,7 +108,7 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    /// With `prometheus.yml` and the data of a folder.
+    /// Starts Prometheus with the `prometheus.yml` and data in `dir`.
     fn start(program: &Path, folder: &Path) -> Self {
         let address = format!("127.0.0.1:{}", free_ports(1)[0]);
         let mut command = Command::new(program);
@@ -130,7 +130,7 @@ impl Prometheus {
         data[of].as_array().cloned().ok_or_else(|| data.to_string())
     }
 
-    /// The series that a query gives.
+    /// Runs an instant query and returns its series.
     fn query(&self, query: &str, at: u64) -> Result<Vec<Value>, String> {
         let mut path = format!("/api/v1/query?time={at}&query=");
         for byte in query.bytes() {
@@ -139,13 +139,13 @@ impl Prometheus {
         self.list(&path, "result")
     }
 
-    /// The alerts that are raised now.
+    /// Returns the alerts that are currently firing.
     fn firing(&self) -> Result<Vec<Value>, String> {
         let alerts = self.list("/api/v1/alerts", "alerts")?;
         Ok(alerts.into_iter().filter(|alert| alert["state"] == "firing").collect())
     }
 
-    /// Whether each rule was evaluated, and could be.
+    /// Checks that every rule has been evaluated without errors.
     fn rules_work(&self) -> Result<(), String> {
         let groups = self.list("/api/v1/rules", "groups")?;
         let mut rules = groups.iter().filter_map(|group| group["rules"].as_array()).flatten();
@@ -155,7 +155,7 @@ impl Prometheus {
         }
     }
 
-    /// Whether it reads so many nodes, which takes that it understands all that they say.
+    /// Checks that `nodes` targets are up, which requires that all their metrics parse.
     fn reads(&self, nodes: usize) -> Result<(), String> {
         let targets = self.list("/api/v1/targets?state=active", "activeTargets")?;
         let up = targets.iter().filter(|target| target["health"] == "up").count();
@@ -163,7 +163,7 @@ impl Prometheus {
     }
 }
 
-/// Ten minutes of every metric that nodes have, each with all of its labels, as OpenMetrics. `x` is the value of all labels.
+/// Generates ten minutes of samples for every node metric, in OpenMetrics format. Every label has the value `x`.
 fn every_series(until: u64) -> String {
     let mut text = String::new();
     let mut add = |name: &str, labels: &[String], more: &str| {
@@ -187,7 +187,7 @@ fn every_series(until: u64) -> String {
     text + "# EOF\n"
 }
 
-/// With `x` for each variable, and five minutes for Grafana's own intervals.
+/// Replaces dashboard variables with `x`, and Grafana's built-in intervals with five minutes.
 fn filled_in(query: &str) -> String {
     let mut parts = query.split('$');
     let mut filled = parts.next().unwrap_or_default().to_owned();
@@ -205,10 +205,10 @@ fn dashboards_name_metrics_and_labels_that_nodes_have() {
     let (Some(promtool), Some(server)) = (program("promtool", test), program("prometheus", test)) else {
         return;
     };
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_secs();
-    std::fs::write(folder.path().join("all"), every_series(now)).expect("it can be written");
-    std::fs::write(folder.path().join("prometheus.yml"), "{}").expect("it can be written");
+    std::fs::write(folder.path().join("all"), every_series(now)).expect("the samples can be written");
+    std::fs::write(folder.path().join("prometheus.yml"), "{}").expect("prometheus.yml can be written");
     run(&promtool, &["tsdb", "create-blocks-from", "openmetrics", "all", "data"], folder.path());
     let prometheus = Prometheus::start(&server, folder.path());
     until("Prometheus has the series", WITHIN, || match prometheus.query("meridian_node_info", now)?.len() {
@@ -233,24 +233,24 @@ fn dashboards_name_metrics_and_labels_that_nodes_have() {
     }
 }
 
-/// Prometheus on a world's nodes, with one alert that is raised sooner.
+/// Starts Prometheus on a cluster's nodes, with a shortened delay for one alert.
 fn watch(world: &World, program: &Path) -> Prometheus {
     let folder = world.path("prometheus");
-    std::fs::create_dir(&folder).expect("a new folder");
+    std::fs::create_dir(&folder).expect("the directory can be created");
     let rules = read("infra/observability/alerts.yml");
-    let (before, rule) = rules.split_once(&format!("alert: {ALERT}\n")).expect("there is this alert");
+    let (before, rule) = rules.split_once(&format!("alert: {ALERT}\n")).expect("the alert exists");
     let sooner = format!("{before}alert: {ALERT}\n{}", rule.replacen("for: 2m", "for: 2s", 1));
-    std::fs::write(folder.join("alerts.yml"), sooner).expect("it can be written");
+    std::fs::write(folder.join("alerts.yml"), sooner).expect("alerts.yml can be written");
     let names = world.names();
     let targets: Vec<&str> =
         names.iter().map(|node| world.admin(node).trim_start_matches("http://")).collect();
-    // JSON is YAML.
+    // JSON is valid YAML.
     let config = json!({
         "global": {"scrape_interval": "1s", "scrape_timeout": "1s", "evaluation_interval": "1s"},
         "rule_files": ["alerts.yml"],
         "scrape_configs": [{"job_name": "meridian", "static_configs": [{"targets": targets}]}],
     });
-    std::fs::write(folder.join("prometheus.yml"), config.to_string()).expect("it can be written");
+    std::fs::write(folder.join("prometheus.yml"), config.to_string()).expect("prometheus.yml can be written");
     Prometheus::start(program, &folder)
 }
 

@@ -1,5 +1,5 @@
-//! Work queues: all workers are busy to the last job, however few partitions there are. An event that takes its workers with it ends in the dead
-//! letters, and holds up no other.
+//! Tests work queues. All workers stay busy until the last job, regardless of the partition count. An event that kills
+//! its workers is dead-lettered and blocks no other event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -18,7 +18,7 @@ const QUEUE: &str = "mails";
 const WITHIN: Duration = Duration::from_secs(60);
 const JOBS: usize = 120;
 const WORKERS: usize = 6;
-/// What a worker runs: it notes each event in the file that it is given, but for one, which ends the worker.
+/// A worker script that appends each event to the given file, except for the poison event, which kills the worker.
 const DEADLY: &str = r#"event=$(cat)
 case $event in deadly) kill -KILL $PPID; exit 1;; esac
 printf '%s\n' "$event" >>"$0"
@@ -35,7 +35,7 @@ fn six_workers_of_three_partitions_are_busy_to_the_last_job() {
     world.create_stream(STREAM, 3);
     let queue = Group::of(&runtime, world.endpoints("us"), "us", (STREAM, QUEUE));
     let jobs = queue.publish("job", JOBS);
-    // No job ends before each worker has one. So a worker that got none, while there are any, would stop them all.
+    // No job finishes until every worker has one, so a starved worker would block them all.
     let (each_has_one, handled) = (Arc::new(Barrier::new(WORKERS)), Handled::default());
     for number in 0..WORKERS {
         let each_has_one = Arc::clone(&each_has_one);
@@ -70,7 +70,7 @@ fn an_event_that_ends_its_workers_is_dead_after_its_tries_and_all_others_are_don
             place = Some(format!("{}/us/{}", row.partition, row.offset));
         }
     });
-    let place = place.expect("it was published");
+    let place = place.expect("the poison event was published");
 
     let done = world.path("done");
     let work = || {
@@ -100,8 +100,8 @@ fn an_event_that_ends_its_workers_is_dead_after_its_tries_and_all_others_are_don
         let is_over = group["lag"]["events"] == 0 && group["queue"]["dead"] == 1;
         if is_over { Ok(()) } else { Err(group.to_string()) }
     });
-    // What a worker said just before it was killed may not have been heard: that event was done twice.
-    let done = std::fs::read_to_string(done).expect("some were done");
+    // An acknowledgement sent just before a kill may be lost, so an event may have been handled twice.
+    let done = std::fs::read_to_string(done).expect("the output file exists");
     let done: BTreeSet<&str> = done.lines().collect();
     let harmless: BTreeSet<&str> =
         lines.iter().map(String::as_str).filter(|line| *line != "deadly").collect();
@@ -126,7 +126,7 @@ fn a_worker_with_endpoints_in_two_regions_follows_only_a_global_queue() {
         queue.until_committed();
     }
     world.agree(STREAM, WITHIN);
-    // The queues' rows are replicated like events, but `agree` does not wait for them.
+    // The queues' rows are replicated like events, but `wait_converged` does not wait for them.
     eu.until_mirrored("us", before.len());
 
     world.kill9("us");

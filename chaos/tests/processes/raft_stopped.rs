@@ -1,5 +1,5 @@
-//! The catalog's Raft group is not on the way of any event: with it stopped in two of three nodes, publishing, reading
-//! and mirroring go on, and a node that dies comes back. What needs the catalog is refused, with a reason.
+//! Tests that the catalog's Raft group is not on the data path. With Raft stopped on two of three nodes, publishing,
+//! reading, mirroring and restarts still work. Catalog changes are rejected with a reason.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn lines(round: &str, region: &str) -> Vec<String> {
     (0..500).map(|number| format!(r#"{{"round":"{round}","region":"{region}","number":{number}}}"#)).collect()
 }
 
-/// Publishes in every region, and reads everything in every region.
+/// Publishes in every region, then asserts that every region serves `events` events.
 fn everything_goes_on(world: &World, round: &str, events: u64) {
     for region in world.regions() {
         world.publish(&region, STREAM, &lines(round, &region), &[]);
@@ -32,7 +32,7 @@ fn everything_goes_on(world: &World, round: &str, events: u64) {
 }
 
 fn raft(world: &World, region: &str, what: &str) {
-    let (status, said) = post(world.admin(region), what).expect("the admin listener answers");
+    let (status, said) = post(world.admin(region), what).expect("the admin listener responds");
     assert_eq!(status, 200, "{what} in {region}: {said}");
 }
 
@@ -71,7 +71,7 @@ fn without_raft_in_two_of_three_everything_but_the_catalog_goes_on() {
     everything_goes_on(&world, "started", 7000);
 }
 
-/// 1,000 more events, from the two that are left; they are held against each other once the third is back.
+/// Publishes and reads 1,000 more events in the two remaining regions. They are verified once the third is back.
 fn everything_goes_on_without(world: &World, gone: &str) {
     for region in world.regions().iter().filter(|region| *region != gone) {
         world.publish(region, STREAM, &lines("without", region), &[]);

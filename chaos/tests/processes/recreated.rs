@@ -1,5 +1,5 @@
-//! A stream is deleted and created again: what is acknowledged under its name from then on is read under it, in whichever region. A
-//! region that has no word of it, because its Raft hears nothing, goes on taking events: none of them is lost.
+//! Tests deleting and recreating a stream. Events acknowledged afterwards are readable under its name in every region.
+//! A region whose Raft is stopped misses the change and keeps accepting events, none of which are lost.
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ fn what_a_region_takes_that_has_no_word_of_it_is_kept_until_somebody_decides() {
     world.publish("ap", STREAM, &lines("old", 50), &[]);
     assert_eq!(world.agree(STREAM, WITHIN).events, 50);
 
-    let raft = |what| assert_eq!(post(world.admin("ap"), what).expect("the listener answers").0, 200);
+    let raft = |what| assert_eq!(post(world.admin("ap"), what).expect("the admin listener responds").0, 200);
     raft("/raft/stop");
     for said in [delete(&world), create(&world)] {
         assert!(said.contains("not yet confirmed") && said.contains("ap"), "{said}");
@@ -81,7 +81,7 @@ fn what_a_region_takes_that_has_no_word_of_it_is_kept_until_somebody_decides() {
     });
     assert_eq!((&row["name"], &row["regions"]["ap"]), (&STREAM.into(), &100.into()));
     until("the region counts them", WITHIN, || {
-        let (_, text) = meridian_chaos::get(world.admin("ap"), "/metrics").expect("the listener answers");
+        let (_, text) = meridian_chaos::get(world.admin("ap"), "/metrics").expect("the admin listener responds");
         if text.contains("meridian_stray_events 100") { Ok(()) } else { Err("not yet".to_owned()) }
     });
     let id = row["id"].to_string();

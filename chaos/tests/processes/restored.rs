@@ -1,5 +1,6 @@
-//! A region that loses two of its three disks for good (fault 22): it goes on under its next incarnation with what others hold
-//! of it, the publisher goes on without an error, nothing is stored twice, and the old disks are refused for ever.
+//! Tests a region that permanently loses two of its three disks (fault 22). It continues under its next incarnation
+//! with the data that other nodes hold. The publisher sees no error, nothing is stored twice, and the old disks are
+//! permanently rejected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use tokio::runtime::Runtime;
 const STREAM: &str = "restored";
 const PARTITIONS: u32 = 4;
 const WITHIN: Duration = Duration::from_secs(120);
-/// Events that other regions have when the disks are lost, that are under way then, and that are sent while nobody leads.
+/// Event counts: mirrored before the disks are lost, in flight at that moment, and sent while there is no leader.
 const BEFORE: usize = 400;
 const UNDER_WAY: usize = 200;
 const MEANWHILE: usize = 100;
@@ -26,10 +27,10 @@ async fn publisher(world: &World) -> Publisher {
     let client = Client::connect(world.endpoints("us"), options).expect("endpoints");
     let options =
         PublisherOptions { batch_bytes: 1024, progress_timeout: WITHIN, ..PublisherOptions::default() };
-    client.publisher(STREAM, options).await.expect("the stream is known")
+    client.publisher(STREAM, options).await.expect("the stream exists")
 }
 
-/// What a region gives back, each value with how often.
+/// Reads a region and counts the occurrences of each value.
 fn read(world: &World, region: &str) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     consume(world, region, STREAM, WITHIN, |row| *counts.entry(row.value).or_default() += 1);
@@ -41,12 +42,12 @@ fn acked(acks: &[(String, Ack)], incarnation: u16) -> Vec<&String> {
     of.map(|(value, _)| value).collect()
 }
 
-/// Who has the region restored.
+/// The way in which a region restore is triggered.
 #[derive(Clone, Copy, PartialEq)]
 enum By {
-    /// An operator, who names the lost disks.
+    /// An operator runs `region restore` and names the lost nodes.
     Command,
-    /// Nobody: each new node was added in the place of a lost one.
+    /// The restore starts automatically once each lost node has a replacement.
     Replacements,
 }
 
@@ -60,7 +61,7 @@ fn a_region_comes_back_by_itself_once_a_majority_of_its_disks_is_replaced() {
     lives_on(By::Replacements);
 }
 
-/// New nodes come in the lost ones' place.
+/// Adds a replacement for each lost node, and returns their names.
 fn replace(world: &mut World, lost: &[&str; 2]) -> Vec<String> {
     let alive = world.id_of("us-3").to_string();
     let fresh: Vec<String> = lost.iter().map(|_| world.prepare_node("us")).collect();
@@ -77,7 +78,7 @@ fn replace(world: &mut World, lost: &[&str; 2]) -> Vec<String> {
     fresh
 }
 
-/// New nodes are admitted, and an operator names the lost ones.
+/// Adds new nodes and runs `region restore`. Returns their names.
 fn restore(world: &mut World, lost: &[&str; 2]) -> Vec<String> {
     let fresh: Vec<String> = (0..2).map(|_| world.prepare_node("us")).collect();
     for name in &fresh {
@@ -105,7 +106,7 @@ fn restore(world: &mut World, lost: &[&str; 2]) -> Vec<String> {
     fresh
 }
 
-/// Waits until every replica of what the region writes has applied the same.
+/// Waits until all replicas of each of the region's shards have applied the same seq.
 fn level(world: &World, runtime: &Runtime, region: &str) {
     let applied = |name: &String| {
         let options = ClientOptions { discover: false, ..ClientOptions::default() };
@@ -125,8 +126,8 @@ fn level(world: &World, runtime: &Runtime, region: &str) {
     });
 }
 
-/// Five nodes with three replicas of each shard, and no other region: two nodes are lost, so that placement has its majority, and
-/// some shards have not. What those had is at one node each, which is to be found.
+/// A single region of five nodes with three replicas per shard loses two nodes. Placement keeps its majority but some
+/// shards do not, and the restore must find their one remaining replica.
 #[test]
 fn a_region_whose_shards_lost_their_majority_comes_back_with_what_the_last_replica_of_each_holds() {
     let runtime = runtime();
@@ -139,7 +140,7 @@ fn a_region_whose_shards_lost_their_majority_comes_back_with_what_the_last_repli
             let mut sent = Vec::new();
             for number in from..from + BEFORE {
                 let event = Event::new(number.to_string()).with_key(format!("k{}", number % 64));
-                sent.push(publisher.send(event).await.expect("the publisher goes on"));
+                sent.push(publisher.send(event).await.expect("the publisher accepts the event"));
             }
             let mut incarnations = Vec::new();
             for delivery in sent {
@@ -164,7 +165,7 @@ fn a_region_whose_shards_lost_their_majority_comes_back_with_what_the_last_repli
         let _ = world.with_config(&["node", "add", "--replaces", &old.to_string()], &fresh).ok();
         world.launch(&fresh);
     }
-    let left = world.nodes_of("us").into_iter().find(|name| !names.contains(name)).expect("three are left");
+    let left = world.nodes_of("us").into_iter().find(|name| !names.contains(name)).expect("three nodes remain");
     until("the region is restored", WITHIN, || match incarnation(&world, &runtime, &left) {
         Some(2) => Ok(()),
         other => Err(format!("{other:?}")),
@@ -189,7 +190,7 @@ fn a_region_whose_shards_lost_their_majority_comes_back_with_what_the_last_repli
     say(&format!("restored: {hurt} of {} shards had lost their majority", rows.len()));
 }
 
-/// What the region writes as, as a node of it knows.
+/// Returns the region's incarnation according to one of its nodes.
 fn incarnation(world: &World, runtime: &Runtime, node: &str) -> Option<u32> {
     let options =
         ClientOptions { discover: false, retry_for: Duration::from_secs(1), ..ClientOptions::default() };
@@ -198,7 +199,7 @@ fn incarnation(world: &World, runtime: &Runtime, node: &str) -> Option<u32> {
     topology.regions.first().map(|region| region.incarnation)
 }
 
-/// Whichever node is asked where the stream ends, it names all that is read of it, what was written under past incarnations too.
+/// Asserts that every node reports a stream end that covers all readable events, including those of past incarnations.
 fn every_node_knows_the_latest(world: &World, runtime: &Runtime, nodes: &[String], events: usize) {
     for node in nodes {
         let options = ClientOptions { discover: false, retry_for: WITHIN, ..ClientOptions::default() };
@@ -226,7 +227,7 @@ fn lives_on(by: By) {
             for number in from..from + count {
                 let value = number.to_string();
                 let event = Event::new(value.clone()).with_key(format!("k{}", number % 64));
-                sent.push((value, publisher.send(event).await.expect("the publisher goes on")));
+                sent.push((value, publisher.send(event).await.expect("the publisher accepts the event")));
             }
             sent
         })
@@ -247,7 +248,7 @@ fn lives_on(by: By) {
         if held == BEFORE { Ok(()) } else { Err(format!("{held}")) }
     });
 
-    // Two of three are gone in the middle of it.
+    // Kill two of the three nodes while events are in flight.
     let mut open = send(BEFORE, UNDER_WAY);
     world.kill9("us-1");
     world.kill9("us-2");
@@ -264,7 +265,7 @@ fn lives_on(by: By) {
     acks.extend(settle(open));
     acks.extend(settle(send(BEFORE + UNDER_WAY + MEANWHILE, BEFORE)));
 
-    // A disk that was given up is refused, with what it holds.
+    // A node whose disk was declared lost is rejected, along with its data.
     world.launch("us-1");
     until("it is told and ends", WITHIN, || {
         if world.has_ended("us-1") { Ok(()) } else { Err(world.log_tail("us-1")) }
@@ -292,6 +293,6 @@ fn lives_on(by: By) {
         old.len(),
         new.len()
     ));
-    // Only what was under way when two disks went.
+    // Only events that were in flight when the disks were lost may be missing.
     assert!(gone <= UNDER_WAY);
 }

@@ -1,4 +1,5 @@
-//! What is not kept leaves every disk, a node that was away meanwhile goes on behind it, and readers miss nothing that is kept.
+//! Tests retention. Expired events are removed from every disk, a node that was down skips them, and readers miss no
+//! retained event.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,7 +10,7 @@ use meridian_chaos::{Setup, World, until};
 
 const STREAM: &str = "short";
 const WITHIN: Duration = Duration::from_secs(60);
-/// Nothing compresses what is looked for.
+/// Disables compression, so that the marker can be found on disk.
 const PLAIN: &[&str] = &["--codec", "none"];
 const SECRET: &str = "a customer's address that must go";
 
@@ -18,7 +19,7 @@ fn soon(table: &mut toml::Table) {
     let storage = storage.as_table_mut().expect("a section");
     storage.insert("retention_check_every".to_owned(), "200ms".into());
     storage.insert("dropped_leaves_within".to_owned(), "0s".into());
-    // Or what a region that is away has not read would stay.
+    // Otherwise events that an unreachable region has not read would be retained.
     storage.insert("held_for_regions".to_owned(), "0B".into());
 }
 
@@ -28,7 +29,7 @@ fn lines(round: u32) -> Vec<String> {
         .collect()
 }
 
-/// The events of a stream. What goes while it is read is told of, and left out.
+/// Reads a stream's events, ignoring gaps caused by deletion during the read.
 fn read(world: &World, region: &str) -> BTreeSet<String> {
     let consume =
         ["consume", STREAM, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
@@ -36,7 +37,7 @@ fn read(world: &World, region: &str) -> BTreeSet<String> {
     read.lines().filter(|line| !line.starts_with("{\"gap\"")).map(str::to_owned).collect()
 }
 
-/// Whether a region's volume has the secret anywhere.
+/// Returns whether any file of a node's volume contains `SECRET`.
 fn has_secret(folder: &Path) -> bool {
     let mut search = Command::new("grep");
     search.args(["--recursive", "--quiet", "--fixed-strings", SECRET]).arg(folder.join("volume"));
@@ -71,7 +72,7 @@ fn what_is_not_kept_leaves_every_disk_and_who_was_away_goes_on_behind_it() {
         }
     });
 
-    // A group, and what is kept, are as before on a node that makes its index anew.
+    // Group progress and retained events are unchanged after an index rebuild.
     let member = ["consume", STREAM, "--group", "nightly", "--until-caught-up", "--region", "us"];
     assert!(!world.cli(&member).ok().stdout.is_empty());
     let kept = read(&world, "us");

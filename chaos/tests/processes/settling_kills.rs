@@ -1,4 +1,5 @@
-//! SIGKILL, again and again, while files of every volume are emptied and given back: what is kept is there afterwards, and the copies agree.
+//! Repeatedly kills nodes while they settle and release volume files. Retained events must survive, and all regions
+//! must agree.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,10 +7,10 @@ use std::time::Duration;
 use meridian_chaos::{Acked, Load, Row, Seed, Setup, World, get, holds_exactly, numbers, say, until};
 use rand::RngExt as _;
 
-/// Each life of a process empties what it finds as soon as it is up.
+/// After each restart, a node immediately settles any eligible files.
 const KILLS: u32 = 12;
 const REGIONS: [&str; 2] = ["us", "eu"];
-/// Kept for ever, and hardly at all. They share files.
+/// One stream is retained for ever and the other only briefly. They share volume files.
 const KEPT: &str = "kept";
 const SHORT: &str = "short";
 const WITHIN: Duration = Duration::from_secs(60);
@@ -25,16 +26,16 @@ fn soon(table: &mut toml::Table) {
     table.insert("storage".to_owned(), storage.into());
 }
 
-/// How many files a node's process has emptied so far.
+/// Returns the number of files that a node's current process has settled.
 fn settled(world: &World, node: &str) -> u64 {
-    let (_, text) = get(world.admin(node), "/metrics").expect("the node runs");
+    let (_, text) = get(world.admin(node), "/metrics").expect("the node is running");
     let line = text.lines().find(|line| line.starts_with("meridian_settled_files_total"));
     let count =
-        line.and_then(|line| line.rsplit(' ').next()).unwrap_or_else(|| panic!("not counted: {text}"));
+        line.and_then(|line| line.rsplit(' ').next()).unwrap_or_else(|| panic!("the metric is missing: {text}"));
     count.parse().expect("a count")
 }
 
-/// What is kept of the short stream in a region, by partition.
+/// Returns the retained events of the short-retention stream in a region, by partition.
 fn rest(world: &World, region: &str) -> BTreeMap<u32, Vec<(u64, String)>> {
     let consume =
         ["consume", SHORT, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
@@ -47,7 +48,7 @@ fn rest(world: &World, region: &str) -> BTreeMap<u32, Vec<(u64, String)>> {
     lanes
 }
 
-/// The newest events of each lane are there, in their order.
+/// Asserts that the retained events of each lane are a suffix of the acknowledged ones.
 fn is_the_end_of(acked: &[Acked], kept: &BTreeMap<u32, Vec<(u64, String)>>) {
     let mut lanes: BTreeMap<u32, Vec<(u64, String)>> = BTreeMap::new();
     for event in acked {

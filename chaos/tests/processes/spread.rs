@@ -1,5 +1,5 @@
-//! Regions with more nodes than replicas: what no node of a region holds whole reaches the others all the same, from the
-//! nodes that hold it, without a link that turns from node to node; also while nodes die.
+//! Tests mirroring from regions with more nodes than replicas, where no node holds every shard. Links fetch each shard
+//! from a node that has it, without switching between nodes, and recover when nodes die.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ const STREAM: &str = "spread";
 const PARTITIONS: u32 = 12;
 const RATE: u32 = 300;
 const WITHIN: Duration = Duration::from_secs(120);
-/// Events of each region before a node dies.
+/// Number of events per region before a node is killed.
 const SOME: usize = 2_000;
 
 fn runtime() -> Runtime {
@@ -21,22 +21,22 @@ fn runtime() -> Runtime {
     builder.worker_threads(1).enable_all().build().expect("a runtime")
 }
 
-/// What a node's links show, all together.
+/// Returns the sum of a link metric over all of a node's links.
 fn links(world: &World, node: &str, name: &str) -> u64 {
-    let (_, text) = get(world.admin(node), "/metrics").expect("the node runs");
+    let (_, text) = get(world.admin(node), "/metrics").expect("the node is running");
     let name = format!("meridian_link_{name}{{");
     let values = text.lines().filter(|line| line.starts_with(&name));
     values.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
 }
 
-/// How often a node's links were lost, by its log, and how often given up for want of progress.
+/// Returns how often a node's links were lost, according to its log, and how often they stalled.
 fn turns(world: &World, node: &str) -> (usize, u64) {
     let log = std::fs::read_to_string(world.node_folder(node).join("log")).expect("a node has a log");
     (log.matches("the link is lost").count(), links(world, node, "stalls"))
 }
 
-/// What the nodes of a region have on their disks of each lane: the longest, with its digest. No node has all of it, so each
-/// is asked for its own.
+/// Returns the highest end offset of each lane in a region, with its digest. Queries every node, because none has all
+/// lanes.
 fn held(runtime: &Runtime, world: &World, region: &str) -> BTreeMap<Lane, (u64, [u8; 32])> {
     let mut longest: BTreeMap<Lane, (u64, [u8; 32])> = BTreeMap::new();
     for node in world.nodes_of(region) {
@@ -45,12 +45,12 @@ fn held(runtime: &Runtime, world: &World, region: &str) -> BTreeMap<Lane, (u64, 
             let options = ClientOptions { discover: false, ..ClientOptions::default() };
             Client::connect(vec![world.endpoint(&node).to_owned()], options).expect("an endpoint")
         };
-        for lane in runtime.block_on(client.admin().list_lanes(STREAM)).expect("the node lives") {
+        for lane in runtime.block_on(client.admin().list_lanes(STREAM)).expect("the node is running") {
             if longest.get(&lane.lane).is_some_and(|(end, _)| *end >= lane.end.0) {
                 continue;
             }
             let digest = runtime.block_on(client.admin().digest(STREAM, lane.lane, lane.start, lane.end));
-            let digest = digest.expect("it can be read");
+            let digest = digest.expect("the digest request succeeds");
             assert_eq!(digest.damaged, None, "{node}, {}", lane.lane);
             longest.insert(lane.lane, (lane.end.0, digest.blake3));
         }
@@ -58,7 +58,7 @@ fn held(runtime: &Runtime, world: &World, region: &str) -> BTreeMap<Lane, (u64, 
     longest
 }
 
-/// Waits until both regions have the same, which is everything that was acknowledged.
+/// Waits until both regions hold all acknowledged events, with identical digests.
 fn arrives(runtime: &Runtime, world: &World, acked: u64) {
     until("everything is in both regions", WITHIN, || {
         let (us, eu) = (held(runtime, world, "us"), held(runtime, world, "eu"));
@@ -78,7 +78,7 @@ fn what_no_node_holds_whole_reaches_the_others_without_a_turn() {
     let setup = Setup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None };
     let mut world = World::start_with(setup, 4);
     world.create_stream(STREAM, PARTITIONS);
-    // Four nodes and one replica of each shard here, three of them there.
+    // Each region has four nodes. Shards have one replica in us and three in eu.
     world.set_replication("us", 1);
     world.set_replication("eu", 3);
     let leaders: std::collections::BTreeSet<u32> =
@@ -103,8 +103,8 @@ fn what_no_node_holds_whole_reaches_the_others_without_a_turn() {
     let after: Vec<_> = nodes.iter().map(|node| turns(&world, node)).collect();
     assert_eq!(before, after, "(lost, stalls) of the links of {nodes:?}: nobody turned to another node");
 
-    // A node that has what no other has dies under load, and comes back.
-    let victim = world.name_of(*leaders.last().expect("there are some"));
+    // Kill and restart a node with the only replica of some shards, under load.
+    let victim = world.name_of(*leaders.last().expect("there is a leader"));
     let mut loads = ["us", "eu"].map(|region| Load::start(&runtime, &world, region, STREAM, RATE, numbers()));
     for load in &mut loads {
         load.next_answer(&runtime);

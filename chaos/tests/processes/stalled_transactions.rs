@@ -1,4 +1,5 @@
-//! A region dies with an open Kafka transaction. The other region, whose catalog then has no majority, reports the stall and can move past it.
+//! Tests a region that dies with an open Kafka transaction. The other region reports the stall and can skip it, even
+//! though the catalog has no majority.
 
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ fn kafka_address(world: &World, region: &str) -> String {
     config["listen"]["kafka"].as_str().expect("an address").to_owned()
 }
 
-/// Both regions hold an open transaction of us at offset 0, and the plain events after it.
+/// Starts two regions that both hold an open transaction from us at offset 0, followed by non-transactional events.
 fn start(nodes: u32) -> (World, Transaction) {
     start_regions(&["us", "eu"], nodes)
 }

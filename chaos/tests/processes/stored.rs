@@ -1,6 +1,7 @@
-//! The current build opens the data of every release, and continues to work with it. Each archive in `tests/stored` holds a cluster
-//! that a release wrote, and what that release answered about it. `tests/stored/pack.sh` creates the archive of a new release, or of a
-//! feature level that is not released yet.
+//! Tests that the current build opens and keeps working with the data of every release.
+//!
+//! Each archive in `tests/stored` holds a cluster written by a release, and that release's responses about it.
+//! `tests/stored/pack.sh` creates the archive for a new release or an unreleased feature level.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -23,7 +24,7 @@ const STREAMS: [&str; 3] = ["orders", "grown", "large"];
 const WITHIN: Duration = Duration::from_secs(60);
 const CREDIT: u64 = 1 << 30;
 
-/// Events as `consume --with-metadata` prints them, a line each, which says where they are too.
+/// Events as printed by `consume --with-metadata`, one line each, including their positions.
 type Events = BTreeSet<String>;
 
 fn events(text: &str) -> Events {
@@ -35,7 +36,7 @@ fn events(text: &str) -> Events {
 fn consume(world: &World, region: &str, stream: &str, from: &str) -> Events {
     let arguments =
         ["consume", stream, "--until-caught-up", "--with-metadata", "--region", region, "--from", from];
-    events(&String::from_utf8(world.cli(&arguments).ok().stdout).expect("it prints UTF-8"))
+    events(&String::from_utf8(world.cli(&arguments).ok().stdout).expect("the output is UTF-8"))
 }
 
 fn unpack(archive: &Path, into: &Path) {
@@ -43,24 +44,24 @@ fn unpack(archive: &Path, into: &Path) {
     assert!(unpacked.as_ref().is_ok_and(std::process::ExitStatus::success), "{archive:?}: {unpacked:?}");
 }
 
-/// Has every node look all the time what is kept no more, and give its room back at once.
+/// Configures every node to check retention frequently and free space immediately.
 fn drop_soon(world: &Path) {
     let files =
         std::fs::read_dir(world).expect("a folder").flatten().map(|entry| entry.path().join("node.toml"));
     for file in files.filter(|file| file.exists()) {
-        let text = std::fs::read_to_string(&file).expect("it can be read");
-        let mut table: toml::Table = text.parse().expect("it is TOML");
+        let text = std::fs::read_to_string(&file).expect("node.toml is readable");
+        let mut table: toml::Table = text.parse().expect("node.toml is valid TOML");
         let storage = table["storage"].as_table_mut().expect("a section");
         storage.insert("retention_check_every".to_owned(), "100ms".into());
         storage.insert("dropped_leaves_within".to_owned(), "0s".into());
-        std::fs::write(&file, table.to_string()).expect("it can be written");
+        std::fs::write(&file, table.to_string()).expect("node.toml is writable");
     }
 }
 
 fn settled_files(world: &World, region: &str) -> u64 {
-    let (_, text) = get(world.admin(region), "/metrics").expect("the node runs");
+    let (_, text) = get(world.admin(region), "/metrics").expect("the node is running");
     let count = text.lines().find_map(|line| line.strip_prefix("meridian_settled_files_total "));
-    count.map_or(0, |count| count.parse().expect("a whole number"))
+    count.map_or(0, |count| count.parse().expect("an integer"))
 }
 
 /// Drops most of a stream by retention, and waits until every region has dropped events and settled a file.
@@ -81,7 +82,8 @@ fn empty_files(world: &World, stream: &str) {
     }
 }
 
-/// Sends the last batch of each of a region's own lanes again, as a publisher does that never heard the answer.
+/// Resends the last batch of each of a region's own lanes, like a publisher that missed the response, and asserts that
+/// it is deduplicated.
 async fn repeat_the_last(endpoint: String, stream: &str, region: u32) {
     let mut client = EventServiceClient::connect(endpoint).await.expect("the node is ready");
     let stream = Some(v1::StreamRef { tenant: "default".to_owned(), stream: stream.to_owned() });
@@ -92,12 +94,12 @@ async fn repeat_the_last(endpoint: String, stream: &str, region: u32) {
         ..v1::SubscribeStart::default()
     };
     let start = tokio_stream::once(v1::SubscribeRequest { request: Some(Request::Start(start)) });
-    let mut answers = client.subscribe(start).await.expect("it is read").into_inner();
+    let mut answers = client.subscribe(start).await.expect("the subscription starts").into_inner();
     let mut last = BTreeMap::new();
     loop {
-        match answers.message().await.expect("it goes on").and_then(|answer| answer.response) {
+        match answers.message().await.expect("the subscription stays open").and_then(|answer| answer.response) {
             Some(Response::Batch(batch)) => {
-                let lane = batch.lane.expect("a batch is of a lane");
+                let lane = batch.lane.expect("a batch has a lane");
                 if lane.origin.is_some_and(|origin| origin.region == region) {
                     last.insert(lane.partition, batch);
                 }
@@ -117,7 +119,7 @@ async fn repeat_the_last(endpoint: String, stream: &str, region: u32) {
     });
     let mut answers = client.publish_batches(tokio_stream::iter(again)).await.expect("taken").into_inner();
     for _ in 0..last.len() {
-        let answer = answers.message().await.expect("it goes on").expect("each is answered");
+        let answer = answers.message().await.expect("the call stays open").expect("every batch gets a response");
         let stored = &last[&(answer.request_id as u32)];
         match answer.result {
             Some(Answer::Published(published)) => {
@@ -132,7 +134,7 @@ async fn repeat_the_last(endpoint: String, stream: &str, region: u32) {
 fn feature_level(world: &World) -> u32 {
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
         let client = Client::connect(world.endpoints("us"), ClientOptions::default()).expect("endpoints");
-        client.admin().world(Duration::ZERO).await.expect("the node runs").feature_level
+        client.admin().world(Duration::ZERO).await.expect("the node is running").feature_level
     })
 }
 
@@ -152,10 +154,10 @@ fn until_indexes_are_of(world: &World, format: u32) {
     }
 }
 
-/// A line of `answers.ndjson`: a command, and how the release answered it.
+/// A line of `answers.ndjson`: a command and the release's response to it.
 #[derive(serde::Deserialize)]
 struct RecordedCommand {
-    /// File with the caller's API key, relative to the cluster's folder.
+    /// File with the caller's API key, relative to the cluster's directory.
     key: String,
     arguments: Vec<String>,
     code: i32,
@@ -177,7 +179,7 @@ fn matches_recorded(actual: &Value, recorded: &Value) -> bool {
     }
 }
 
-/// Runs the recorded commands in order, and expects the answers of the release.
+/// Runs the recorded commands in order and expects the release's responses.
 fn check_recorded_commands(world: &World) {
     let lines = std::fs::read_to_string(world.path("answers.ndjson")).expect("the archive has answers");
     assert!(!lines.is_empty());
@@ -186,7 +188,7 @@ fn check_recorded_commands(world: &World) {
         let arguments: Vec<&str> = recorded.arguments.iter().map(String::as_str).collect();
         // A node is ready before it has caught up with the other regions.
         until(&format!("`{}` answers as the release did", arguments.join(" ")), WITHIN, || {
-            // Not `World::command`: commands that read a backup take no `--cluster`.
+            // `TestCluster::command` is unsuitable, because commands that read a backup take no `--cluster`.
             let mut command = Command::new(meridian());
             command.args(&arguments).current_dir(world.path("."));
             command.env("MERIDIAN_CLUSTER", world.path("cluster.json"));
@@ -214,7 +216,7 @@ fn open(release: &str) -> World {
     })
 }
 
-/// The founding id that the node in us sends to the cluster's owner.
+/// Returns the `meridian-founding` ID that the node in us sends to the cluster's owner.
 fn founding_id(world: &World) -> String {
     let key = std::fs::read_to_string(world.path("keys/owner")).expect("the archive has the key");
     let mut request = tonic::Request::new(v1::GetTopologyRequest::default());
@@ -224,8 +226,8 @@ fn founding_id(world: &World) -> String {
         let client = ClusterServiceClient::connect(world.endpoint("us").to_owned()).await;
         client.expect("the node is ready").get_topology(request).await.expect("it answers")
     });
-    let id = response.metadata().get("meridian-founding").expect("every response has one");
-    id.to_str().expect("it is ASCII").to_owned()
+    let id = response.metadata().get("meridian-founding").expect("every response has the header");
+    id.to_str().expect("the header is ASCII").to_owned()
 }
 
 /// Starts all nodes, which must be stopped.
@@ -240,11 +242,11 @@ fn start_all(world: &mut World) {
 
 /// Compares the events that every archive holds, changes the cluster, and restarts it. Returns the address of a Kafka listener in us.
 fn check_events_and_continue(world: &mut World) -> String {
-    let told = |name: String| std::fs::read_to_string(world.path("read").join(name)).expect("it was packed");
+    let told = |name: String| std::fs::read_to_string(world.path("read").join(name)).expect("the archive has the file");
     let stored = STREAMS.map(|stream| events(&told(format!("{stream}.ndjson"))));
     for (stream, stored) in STREAMS.into_iter().zip(&stored) {
         assert_eq!(world.agree(stream, WITHIN).events, stored.len() as u64);
-        // Not `assert_eq`: it would print all of them.
+        // Avoid `assert_eq`, which would print every event.
         assert!(consume(world, "eu", stream, "start") == *stored, "other events are read in {stream}");
         let mut rest = consume(world, "ap", stream, told(format!("{stream}.cursor")).trim());
         rest.append(&mut events(&told(format!("{stream}.first"))));
@@ -322,7 +324,8 @@ fn data_of_release_0_2_0_opens_and_keeps_working() {
     assert_eq!(consume(&world, "us", "payments", "start"), before);
 }
 
-/// A node that is admitted but never started keeps the cluster's feature level, 12, so it stands in for one of release 0.2.0.
+/// A node that is admitted but never started holds the cluster at feature level 12, so it stands in for a node of
+/// release 0.2.0.
 #[test]
 fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
     let world = open("0.2.0");
@@ -347,7 +350,7 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
     let _ = run("group update orders shared --scope global --region us").ok();
     let _ = run("group update orders local --scope global --region us").failed_saying(&["node 99"]);
 
-    // A refused protection leaves nothing new behind, and keeps what existed.
+    // A create whose deletion protection is rejected leaves no new group behind and keeps existing ones.
     for create in ["group create orders guarded", "queue create orders guarded", "group create orders local"]
     {
         let _ = run(&format!("{create} --deletion-protection --region us")).failed_saying(&["node 99"]);
@@ -364,11 +367,12 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
     assert_eq!([&redriven["redriven"], &redriven["gone"]], [0, 1]);
 }
 
-/// A development build packed this archive. Its events are stored as those of 0.2.0 are, so only the recorded answers are compared.
+/// A development build packed this archive. Its events use the 0.2.0 format, so only the recorded responses are
+/// compared.
 #[test]
 fn data_of_feature_level_13_opens() {
     let world = open("level-13");
     check_recorded_commands(&world);
-    let packed_id = std::fs::read_to_string(world.path("read/founding")).expect("the archive has it");
+    let packed_id = std::fs::read_to_string(world.path("read/founding")).expect("the archive has the ID");
     assert_eq!(founding_id(&world), packed_id.trim());
 }

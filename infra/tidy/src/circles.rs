@@ -1,14 +1,14 @@
-//! Modules that import each other: none of them can be read, tested or moved without the others.
+//! Detects import cycles between modules, which prevent reading, testing or moving one module without the others.
 //!
-//! Of modules that lie side by side, files or folders, none may lead back to itself over the others, whichever of its files do. A module
-//! and what lies within it may import each other.
+//! Sibling modules, whether files or directories, must not form a cycle through any of their files. A module and its
+//! descendants may import each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::Breach;
 use crate::modules::Modules;
 
-/// Modules in circles that are left from before this was checked. The list may only shrink.
+/// Modules in cycles that predate this check. The list may only shrink.
 pub const KNOWN: &[&str] = &[
     "benches/src/kafka/publisher",
     "benches/src/kafka/server",
@@ -34,19 +34,20 @@ pub const KNOWN: &[&str] = &[
     "services/log/storage/src/volume",
 ];
 
-/// Modules of which each leads to all others.
+/// A set of modules that all import each other, directly or indirectly.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Circle {
-    /// From the repository's root: a file without its `.rs`, or a folder.
+    /// Module paths from the repository root: a file without `.rs`, or a directory.
     pub modules: BTreeSet<String>,
-    /// The files that import across them.
+    /// The file-level imports that form the cycle.
     pub imports: Vec<String>,
 }
 
-/// The circles of a crate. `folder` is its `src`, `texts` are its files by their paths below that.
+/// Finds the import cycles of a crate. `dir` is its `src` directory, and `sources` maps paths relative to it to file
+/// contents.
 ///
 /// # Errors
-/// A file that is no Rust.
+/// A file cannot be tokenised.
 pub fn circles(folder: &str, texts: &BTreeMap<String, String>) -> Result<Vec<Circle>, String> {
     let mut circles = Vec::new();
     for root in ["lib.rs", "main.rs"] {
@@ -69,7 +70,7 @@ pub fn circles(folder: &str, texts: &BTreeMap<String, String>) -> Result<Vec<Cir
 
 type Edges<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
-/// Whoever can be reached from each other.
+/// Returns the strongly connected components that contain a cycle.
 fn in_circles<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> BTreeSet<BTreeSet<String>> {
     let mut edges = Edges::new();
     for (from, to) in pairs {
@@ -93,7 +94,7 @@ fn reached<'a>(edges: &Edges<'a>, start: &str) -> BTreeSet<&'a str> {
     reached
 }
 
-/// Holds circles against those that are known.
+/// Reports new cycles, and entries of `known` that are no longer in a cycle.
 pub fn check_circles(circles: &[Circle], known: &[&str]) -> Vec<Breach> {
     let mut breaches = Vec::new();
     for circle in circles {

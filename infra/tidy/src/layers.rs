@@ -1,26 +1,26 @@
-//! Imports point down only, and some libraries are not for some crates.
+//! Checks that crates depend only on lower layers and avoid their forbidden libraries.
 
 use crate::Breach;
 use crate::manifest::{HACK, Manifest};
 
-/// What a crate may not depend on.
+/// The dependency rule of one crate.
 #[derive(Clone, Copy, Debug)]
 pub struct Rule {
-    /// Which crate.
+    /// Name of the crate.
     pub name: &'static str,
-    /// The crates of this workspace that it may import.
+    /// Workspace crates that this crate may depend on.
     pub may_import: &'static [&'static str],
-    /// Libraries that it may not depend on, other than for its tests.
+    /// Libraries that this crate may use only in tests.
     pub never: &'static [&'static str],
 }
 
 const ASYNC_AND_NET: [&str; 6] = ["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower"];
 
-/// What only decides needs none of these.
+/// Libraries forbidden in crates that contain only pure logic.
 const NOT_IN_RULES: &[&str] =
     &["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower", "rocksdb", "prost", "nix", "rand"];
 
-/// The table of docs/architecture.md, in full.
+/// The complete layering table of docs/architecture.md.
 pub const RULES: &[Rule] = &[
     Rule { name: "meridian-types", may_import: &[], never: NOT_IN_RULES },
     Rule { name: "meridian-files", may_import: &[], never: NOT_IN_RULES },
@@ -411,11 +411,11 @@ pub const RULES: &[Rule] = &[
         ],
         never: &["rocksdb", "openraft", "axum"],
     },
-    // What tests and measures the others may see them all.
+    // Test and simulation crates may depend on all other crates.
     Rule { name: "meridian-chaos", may_import: ALL, never: &[] },
     Rule { name: "meridian-chaos-live", may_import: ALL, never: &[] },
     Rule { name: "meridian-sim", may_import: ALL, never: &[] },
-    // It measures over chaos-live's networks and its WAN.
+    // The benchmarks use the networks and WAN emulation of chaos-live.
     Rule {
         name: "meridian-benches",
         may_import: &[
@@ -475,8 +475,8 @@ const ALL: &[&str] = &[
 /// Crates that are never shipped and are built as programs, so they may have the workspace hack as a normal dependency.
 const UNSHIPPED: [&str; 2] = ["meridian-chaos-live", "meridian-sim"];
 
-/// Holds each crate of the workspace against its rule. Dependencies of tests alone are free but for one thing: a crate's
-/// tests may not see the crates above it.
+/// Checks each workspace crate against its rule. Dev-dependencies are unrestricted, except that they must not include a
+/// higher layer.
 pub fn check_layers(manifest: &Manifest) -> Vec<Breach> {
     let mut breaches = Vec::new();
     for package in &manifest.packages {
@@ -506,7 +506,7 @@ pub fn check_layers(manifest: &Manifest) -> Vec<Breach> {
     breaches
 }
 
-/// Whether `name` may import the crate of `rule`, and so lies above it.
+/// Returns whether `name` may import the crate of `rule`, and is therefore a higher layer.
 fn is_above(name: &str, rule: &Rule) -> bool {
     RULES.iter().any(|other| other.name == name && other.may_import.contains(&rule.name))
 }

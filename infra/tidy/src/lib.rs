@@ -1,9 +1,9 @@
-//! The rules of this repository that a compiler does not know: which crate may import which (docs/architecture.md), that files do not import
-//! each other in circles, what a pure core may not name, and what a file owes its reader. It also finds unused dependencies, and
-//! features that differ between development builds.
+//! Checks repository rules that the compiler does not: crate layering (docs/architecture.md), import cycles, APIs
+//! forbidden in pure cores, file headers and length, unused dependencies, and features that differ between development
+//! builds.
 //!
-//! Flows in: `cargo metadata`, `cargo tree` and source text. Flows out: a list of breaches, each saying where and what rule. Must never
-//! change anything.
+//! The checks read `cargo metadata`, `cargo tree` and source text, and return a list of violations. They never modify
+//! anything.
 
 mod circles;
 mod features;
@@ -22,12 +22,12 @@ pub use sizes::check_sizes;
 pub use sources::{CORES, check_source};
 pub use unused::{check_unused, check_workspace_dependencies};
 
-/// A rule that was broken.
+/// A violation of a repository rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Breach {
-    /// A crate or a file.
+    /// The crate or file that violates the rule.
     pub place: String,
-    /// What is wrong, and what the rule is.
+    /// Description of the problem and the rule.
     pub what: String,
 }
 

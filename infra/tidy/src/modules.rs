@@ -1,42 +1,42 @@
-//! A crate's tree of modules, and what each of its files names of the others. Read from tokens, so that comments, texts and how a
-//! line is broken do not matter, and what macros are given counts too.
+//! Builds a crate's module tree and the imports between its files. It works on tokens, so comments, strings and line
+//! breaks do not matter, and macro arguments are included.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
-/// Segments below the crate's root.
+/// Path segments below the crate root.
 pub(crate) type ModulePath = Vec<String>;
 
-/// A file of the tree. Tests are left out: they may name what they like.
+/// One source file in the module tree. Test code is ignored, because it may import anything.
 #[derive(Debug, Default)]
 pub(crate) struct Module {
-    /// Relative to the crate's `src`.
+    /// Path relative to the crate's `src`.
     pub file: String,
     uses: Vec<Use>,
-    /// Modules that it declares.
+    /// Child modules that the file declares.
     children: Vec<ModulePath>,
 }
 
-/// A path that a file names.
+/// A path that a file refers to.
 #[derive(Debug)]
 struct Use {
-    /// The module in which it is said, which may be one within the file.
+    /// Module in which the path appears, which may be an inline module.
     within: ModulePath,
     segments: Vec<String>,
-    /// The name that it has there; only where it is given on (`pub use`).
+    /// Name under which the item is re-exported, for a `pub use`.
     exported_as: Option<String>,
 }
 
-/// All files of a crate that its root leads to.
+/// All files that are reachable from a crate's root.
 #[derive(Debug, Default)]
 pub(crate) struct Modules(BTreeMap<ModulePath, Module>);
 
 impl Modules {
-    /// Reads a crate, by its files' texts; `root` is `lib.rs` or `main.rs`.
+    /// Parses a crate from its file contents. `root` is `lib.rs` or `main.rs`.
     ///
     /// # Errors
-    /// A file that is no Rust.
+    /// A file cannot be tokenised.
     pub fn read(root: &str, texts: &BTreeMap<String, String>) -> Result<Self, String> {
         let mut modules = BTreeMap::new();
         let mut waiting = vec![(ModulePath::new(), root.to_owned())];
@@ -55,7 +55,7 @@ impl Modules {
         Ok(Self(modules))
     }
 
-    /// Which files import which, as modules. A module and what lies within it are one to each other.
+    /// Returns each (importer, imported) pair of modules, except those between a module and its descendants.
     pub fn imports(&self) -> BTreeSet<(&ModulePath, &ModulePath)> {
         let mut imports = BTreeSet::new();
         for (from, module) in &self.0 {
@@ -67,12 +67,12 @@ impl Modules {
         imports
     }
 
-    /// The file of a module.
+    /// Returns the file that defines a module.
     pub fn file(&self, path: &ModulePath) -> &str {
         self.0.get(path).map_or("", |module| &module.file)
     }
 
-    /// From the crate's root; none: it is another crate's.
+    /// Resolves a path against the crate root. Returns `None` if it refers to another crate.
     fn absolute(&self, named: &Use) -> Option<ModulePath> {
         let mut path = named.within.clone();
         let mut segments = &named.segments[..];
@@ -95,7 +95,7 @@ impl Modules {
         Some(path)
     }
 
-    /// The module that has what a path names, wherever it is given on.
+    /// Returns the module that defines the item at `path`, following re-exports.
     fn target(&self, path: &[String], depth: usize) -> Option<&ModulePath> {
         const DEEPEST: usize = 8;
         let known = (0..=path.len()).rev().find_map(|len| self.0.get_key_value(&path[..len]));
@@ -109,7 +109,7 @@ impl Modules {
 }
 
 impl Module {
-    /// Reads tokens that stand in a module.
+    /// Collects the imports and child modules in the tokens of module `scope`.
     fn scan(&mut self, tokens: &[TokenTree], within: &ModulePath) {
         let mut at = 0;
         while let Some(token) = tokens.get(at) {
@@ -165,7 +165,7 @@ impl Module {
     }
 }
 
-/// How many tokens an item has, with the attributes before it.
+/// Returns the number of tokens in the next item, including its attributes.
 fn item_len(tokens: &[TokenTree]) -> usize {
     let is_end = |token: &TokenTree| match token {
         TokenTree::Punct(punct) => punct.as_char() == ';',
@@ -181,7 +181,8 @@ pub(crate) fn is_separator(tokens: &[TokenTree]) -> bool {
     tokens.len() > 1 && tokens[..2].iter().all(is_colon)
 }
 
-/// The paths that a tree such as `a::{b, c::d as e}` names, each with the name that it gets, and how many tokens the tree has.
+/// Expands a use tree such as `a::{b, c::d as e}`. Returns each path with its local name, and the number of tokens
+/// consumed.
 pub(crate) fn leaves(tokens: &[TokenTree], before: &[String]) -> (Vec<(Vec<String>, String)>, usize) {
     let (mut path, mut at) = (before.to_vec(), 0);
     loop {

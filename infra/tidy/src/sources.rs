@@ -1,10 +1,10 @@
-//! What a source file owes its reader.
+//! Checks single source files: header, length, log fields, test seeds and the purity of cores.
 
 use crate::Breach;
 
-/// A file longer than this owes a reason, as a line `// Long because …`.
+/// A longer file needs a justification in a line `// Long because …`.
 const LINES: usize = 800;
-/// What a pure core may not name: time, randomness, disks, sockets and tasks are its inputs.
+/// APIs forbidden in a pure core, which receives time, randomness and I/O as inputs.
 const NOT_IN_A_CORE: [&str; 9] = [
     "Instant::now",
     "SystemTime::now",
@@ -16,9 +16,9 @@ const NOT_IN_A_CORE: [&str; 9] = [
     "tonic::",
     "rocksdb::",
 ];
-/// What operators read in the log.
+/// Log macros whose output operators read.
 const LOGGED: [&str; 3] = ["tracing::info!(", "tracing::warn!(", "tracing::error!("];
-/// Files that are pure cores: these, and what lies in folders named after them.
+/// Paths of the pure cores. Each covers the `.rs` file and the directory of that name.
 pub const CORES: &[&str] = &[
     "services/log/shard/src/replica",
     "services/log/shard/src/rules",
@@ -91,7 +91,7 @@ pub fn check_source(path: &str, text: &str) -> Vec<Breach> {
         );
     }
     if is_core(path) {
-        // Its tests may do as they like.
+        // A core's tests are exempt.
         let pure = text.split("#[cfg(test)]").next().unwrap_or(text);
         for (number, line) in pure.lines().enumerate() {
             let code = line.split("//").next().unwrap_or(line);
@@ -103,7 +103,7 @@ pub fn check_source(path: &str, text: &str) -> Vec<Breach> {
     breaches
 }
 
-/// The lines on which a log line for operators begins that has a field as `Debug` prints it, as in `?limit`.
+/// Returns the line numbers of operator-facing log calls that have a `Debug` field, such as `?limit`.
 fn debug_fields(text: &str) -> Vec<usize> {
     let is_debug = |fields: &str| {
         let mut fields = fields.split('?');
@@ -117,7 +117,7 @@ fn debug_fields(text: &str) -> Vec<usize> {
     let mut lines: Vec<usize> = LOGGED
         .iter()
         .flat_map(|call| text.match_indices(call).map(|(at, call)| at + call.len()))
-        // Fields stand before the message.
+        // Fields come before the message.
         .filter(|at| is_debug(text[*at..].split('"').next().unwrap_or_default()))
         .map(|at| text[..at].lines().count())
         .collect();
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn operators_are_shown_no_debug_text() {
-        // Without its beginning here, as this file is checked too.
+        // The `tracing::` prefix is added separately, because this file is checked too.
         let check = |line: &str| {
             let text = format!("//! A.\ntracing::{line}\n");
             check_source("services/x/src/a.rs", &text).len()

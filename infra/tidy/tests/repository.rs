@@ -1,4 +1,4 @@
-//! This repository, held against its rules.
+//! Checks this repository against its rules.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,8 +9,8 @@ use meridian_tidy::{
     check_layers, check_sizes, check_source, check_unused, check_workspace_dependencies, circles,
 };
 
-/// Cargo runs tests in their crate's folder. Where they were compiled is another matter: a build folder that checkouts share gives each
-/// what another has compiled.
+/// Returns the repository root, relative to the crate directory in which Cargo runs tests. A compile-time path could
+/// belong to another checkout that shares the build directory.
 fn root() -> PathBuf {
     Path::new("../..").canonicalize().unwrap()
 }
@@ -78,7 +78,7 @@ fn crates_keep_to_their_layers() {
     }
 }
 
-/// Every Rust file of the repository, by its path from the root.
+/// Returns the contents of every Rust file in the repository, by path from the root.
 fn sources() -> BTreeMap<String, String> {
     let mut sources = BTreeMap::new();
     let mut folders: Vec<PathBuf> =

@@ -1,4 +1,4 @@
-//! What several regions answer to the same question. Nobody waits for one that is down, once another has answered.
+//! Sends the same query to several regions. Once one has responded, unreachable regions are not waited for.
 
 use std::time::Duration;
 
@@ -9,18 +9,18 @@ use meridian_sdk::SdkError;
 use meridian_terminal::exit::Failure;
 use tokio::time::{Instant, timeout_at};
 
-/// How long other regions may take once one has answered, where what they say is only shown.
+/// How long to wait for the other regions after the first response, when the results are only displayed.
 pub const OTHERS_WITHIN: Duration = Duration::from_secs(2);
 
-/// What regions have said.
+/// The result of querying several regions.
 pub struct Heard<'a, T> {
-    /// By region, in their order.
+    /// The successful responses, in region order.
     pub answers: Vec<(&'a Region, T)>,
-    /// Those that say nothing.
+    /// The names of the regions that did not respond.
     pub silent: Vec<&'a str>,
 }
 
-/// The region that the command line names; without one all of them.
+/// Returns the region named on the command line, or all regions if none is.
 pub async fn regions_shown(target: &Target, retry_for: Duration) -> Result<Vec<Region>, Failure> {
     let mut regions = target.all(retry_for).await?;
     if let Some(wanted) = target.region_named() {
@@ -32,10 +32,10 @@ pub async fn regions_shown(target: &Target, retry_for: Duration) -> Result<Vec<R
     Ok(regions)
 }
 
-/// Asks regions. Once one has answered, the others have so long.
+/// Queries the regions concurrently. After the first response, the others have `straggler_timeout` to respond.
 ///
 /// # Errors
-/// One refuses, or none answers.
+/// Fails if any region rejects the query, or none responds.
 pub async fn hear<'a, T, F: Future<Output = Result<T, SdkError>>>(
     regions: &'a [Region],
     others_within: Duration,
@@ -58,7 +58,7 @@ pub async fn hear<'a, T, F: Future<Output = Result<T, SdkError>>>(
     }
 }
 
-/// Answers in the order of the questions; none: it took too long, and another had answered.
+/// Returns the results in request order. An entry is `None` if it timed out after another request succeeded.
 async fn in_time<T, E>(
     asked: impl Iterator<Item = impl Future<Output = Result<T, E>>>,
     others_within: Duration,

@@ -1,4 +1,4 @@
-//! The command line: one variant a command, one file each.
+//! Defines the top-level command line and dispatches each command to its module.
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 use meridian_billing_cli::{budget, cost, invoice, metering, organisation, quota, rate_card, sink, usage};
@@ -16,7 +16,7 @@ use crate::{
 #[derive(Debug, Parser)]
 #[command(name = "meridian", version, after_help = exit::TABLE, after_long_help = exit::TABLE)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -27,7 +27,7 @@ The script requires `meridian` on the PATH. To enable completion in every new sh
   zsh   echo 'source <(meridian completions zsh)' >> ~/.zshrc      (after compinit)
   fish  echo 'meridian completions fish | source' >> ~/.config/fish/config.fish";
 
-/// The commands.
+/// Top-level subcommands of `meridian`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Manage streams: create, list, update, trim and delete.
@@ -168,7 +168,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Runs the command to its end.
+    /// Runs the command to completion.
     pub fn run(self) -> Outcome {
         match self {
             Self::Stream(command) => block_on(stream::run(command)),
@@ -219,13 +219,13 @@ impl Command {
     }
 }
 
-/// Runs a client command. Servers build runtimes of their own.
+/// Runs a client command on a new runtime. Server commands build their own runtimes.
 fn block_on(command: impl Future<Output = Outcome>) -> Outcome {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(|error| {
         Failure::input(format!("cannot start threads: {error}; raise the limit (ulimit -u)"))
     })?;
     let outcome = runtime.block_on(command);
-    // A thread may sit in a read of stdin that never returns.
+    // Do not wait for threads: one may be blocked reading stdin forever.
     runtime.shutdown_background();
     outcome
 }

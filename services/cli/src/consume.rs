@@ -1,4 +1,4 @@
-//! `meridian consume`: every region's events, read from one region.
+//! Implements `meridian consume`, which reads the events of all regions from one region.
 
 mod held_up;
 mod member;
@@ -26,7 +26,7 @@ use crate::transaction::reporting_stalls;
 
 const BUFFER: usize = 1024 * 1024;
 
-/// `meridian consume`.
+/// Arguments for `meridian consume`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Name of the stream.
@@ -88,10 +88,10 @@ pub struct Args {
     target: Target,
 }
 
-/// Reads a place in a stream: start, end, a time or a cursor.
+/// Parses a start position: `start`, `end`, a time or a cursor.
 ///
 /// # Errors
-/// What to write instead.
+/// Returns a message that describes the accepted forms.
 pub fn parse_from(text: &str) -> Result<StartFrom, String> {
     match text {
         "start" | "earliest" => return Ok(StartFrom::Start),
@@ -111,12 +111,11 @@ fn parse_moment(text: &str) -> Result<Timestamp, String> {
     moment::parse(text, jiff::Timestamp::now())
 }
 
-/// Cursors are long, and begin with a small number, which is an A in base64.
+/// Guesses whether `text` is a cursor. Cursors are long and start with a small number, which is `A` in base64.
 pub fn is_like_a_cursor(text: &str) -> bool {
     text.len() > 20 && text.starts_with('A') && !text.contains(' ')
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     if let Some(group) = &args.group {
         return member::run(&args, group).await;
@@ -149,7 +148,7 @@ pub async fn run(args: Args) -> Outcome {
         Err(Stop::Failed(failure)) => Err(failure),
         Ok(exit) => Ok(exit),
     };
-    // What was read is written, whatever ended the reading.
+    // Flush the events read so far, regardless of why reading ended.
     let flushed = printer.out.flush().map_err(output::failed);
     if flushed.is_ok() && !printer.has_failed {
         printer.written = consumer.cursor().cloned();
@@ -164,9 +163,9 @@ pub async fn run(args: Args) -> Outcome {
     Ok(exit)
 }
 
-/// Why reading ends before its end.
+/// The reason why reading stopped early.
 enum Stop {
-    /// There is nothing to read from.
+    /// The consumer could not read the stream.
     Refused(ConsumeError),
     Failed(Failure),
 }
@@ -183,7 +182,7 @@ impl From<Failure> for Stop {
     }
 }
 
-/// Says what else one can read: a cursor may be another stream's, and a name mistyped.
+/// Adds advice to a consumer error: the cursor may belong to another stream, or the name may be mistyped.
 async fn explain(admin: &Admin, args: &Args, error: ConsumeError) -> Failure {
     let is_of_another = match error.reason() {
         Some(reason) => {
@@ -201,7 +200,8 @@ async fn explain(admin: &Admin, args: &Args, error: ConsumeError) -> Failure {
     near::refused(admin, &args.stream, error).await
 }
 
-/// What to do with a cursor that is not of the stream of that name; none: it is, or there is no such stream.
+/// Returns advice for a cursor that does not belong to stream `name`. Returns `None` if it does, or if the stream does
+/// not exist.
 fn foreign(cursor: &Cursor, name: &str, streams: &[Stream]) -> Option<String> {
     let name_of = |stream: &Stream| stream.name.as_ref().map(|name| name.stream.clone());
     let named = streams.iter().find(|stream| name_of(stream).as_deref() == Some(name))?;
@@ -233,7 +233,7 @@ async fn read(
         if let Some(exit) = signals.came() {
             return Ok(exit);
         }
-        // As long as there is more at hand it is only collected; then written out, before waiting for more.
+        // Buffer output while events are ready, and flush before waiting for more.
         let item = match consumer.next().now_or_never() {
             Some(item) => item?,
             None => {
@@ -254,7 +254,7 @@ async fn read(
         match item {
             Item::Event(event) => {
                 last_came = Instant::now();
-                // Until it is written, it has not failed to be.
+                // Set the flag first, so that it stays set if the write fails.
                 printer.has_failed = true;
                 printer.event(&event, false).await?;
                 printer.has_failed = false;
@@ -270,7 +270,7 @@ async fn read(
                 }
             }
             Item::Mark(mark) if mark.caught_up && args.until_caught_up => return Ok(Exit::Ok),
-            // Lanes in which reading began at or behind the goal bring nothing, and are known by marks alone.
+            // A lane whose reading started at or past its end offset yields no events, so only marks can complete it.
             Item::Mark(mark) => {
                 if let Some(goal) = &mut goal {
                     mark.cursor.lanes().for_each(|(lane, next)| goal.pass(lane, next));
@@ -281,7 +281,7 @@ async fn read(
     Ok(Exit::Ok)
 }
 
-/// What is still to be read, a lane's end each.
+/// The end offset of each lane that has not been fully read yet.
 struct Goal(HashMap<Lane, Offset>);
 
 impl Goal {
@@ -289,7 +289,7 @@ impl Goal {
         Self(cursor.lanes().filter(|(_, next)| *next > Offset::ZERO).collect())
     }
 
-    /// A lane was read up to there.
+    /// Records that `lane` was read up to `next`.
     fn pass(&mut self, lane: Lane, next: Offset) {
         if self.0.get(&lane).is_some_and(|goal| next >= *goal) {
             self.0.remove(&lane);
@@ -304,10 +304,11 @@ impl Goal {
 struct Printer {
     client: Client,
     with_metadata: bool,
-    /// Only filled where names are printed.
+    /// Region names, fetched only when they need to be printed.
     regions: Regions,
     out: BufWriter<StdoutLock<'static>>,
-    /// From where to go on without missing what was read and not written, on a full disk for example.
+    /// Position of the last flushed output. Resuming here does not skip events that were read but not written, for
+    /// example on a full disk.
     written: Option<Cursor>,
     has_failed: bool,
 }
@@ -331,7 +332,8 @@ impl Printer {
         Ok(())
     }
 
-    /// Learns the name of a region that joined after we began, once.
+    /// Looks up the name of an unknown region, such as one added after the command started. Each region is looked up
+    /// only once.
     async fn know(&mut self, region: RegionId) -> Result<(), Failure> {
         if !self.regions.contains_key(&region) {
             self.learn_regions().await?;

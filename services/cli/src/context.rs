@@ -1,4 +1,4 @@
-//! `meridian context`: clusters by name.
+//! Implements `meridian context`, which manages named connection settings.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
 use serde_json::{Value, json};
 
-/// What to do with contexts.
+/// Subcommands of `meridian context`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Save a cluster's address, CA and credential files under a name. The first context you add becomes the current
@@ -33,7 +33,7 @@ pub enum Command {
     Delete(Named),
 }
 
-/// `context add`.
+/// Arguments for `context add`.
 #[derive(Debug, Args)]
 pub struct Add {
     /// Name of the new context.
@@ -46,7 +46,7 @@ pub struct Add {
     options: Options,
 }
 
-/// One context.
+/// Arguments of the subcommands that take only a context name.
 #[derive(Debug, Args)]
 pub struct Named {
     /// Name of the context.
@@ -54,7 +54,7 @@ pub struct Named {
     name: ContextName,
 }
 
-/// `context list`.
+/// Arguments for `context list`.
 #[derive(Debug, Args)]
 pub struct List {
     /// Print JSON, one object per line.
@@ -62,7 +62,7 @@ pub struct List {
     json: bool,
 }
 
-/// `context show`.
+/// Arguments for `context show`.
 #[derive(Debug, Args)]
 pub struct Show {
     /// Name of the context. Default: the current context.
@@ -73,7 +73,7 @@ pub struct Show {
     json: bool,
 }
 
-/// `context rename`.
+/// Arguments for `context rename`.
 #[derive(Debug, Args)]
 pub struct Rename {
     /// Name of the context to rename.
@@ -84,7 +84,6 @@ pub struct Rename {
     to: ContextName,
 }
 
-/// Runs the command.
 pub fn run(command: Command) -> Outcome {
     match command {
         Command::Add(args) => add(args),
@@ -125,7 +124,7 @@ fn add(Add { name, replace, options }: Add) -> Outcome {
     check(&context)?;
     let current = change(&variable, |contexts| {
         contexts.add(name.clone(), context, replace)?;
-        // Where that names one that is gone, it is none.
+        // Treat a current context that no longer exists as unset.
         Ok(contexts.current().ok().flatten().cloned())
     })?;
     match current {
@@ -135,7 +134,7 @@ fn add(Add { name, replace, options }: Add) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// What options say, and where they say nothing, another context.
+/// Builds a context from `options`, taking unset values from `base`.
 fn of_options(options: Options, like: Context) -> Result<Context, Failure> {
     let is_elsewhere = options.cluster.is_some() || !options.endpoint.is_empty();
     let (cluster, endpoints, region) = match is_elsewhere {
@@ -165,7 +164,7 @@ fn of_options(options: Options, like: Context) -> Result<Context, Failure> {
     })
 }
 
-/// Commands are given in any folder.
+/// Makes a path absolute, because a context can be used from any directory.
 fn absolute(path: Option<PathBuf>) -> Result<Option<PathBuf>, Failure> {
     let absolute = |path: PathBuf| {
         std::path::absolute(&path).map_err(|error| Failure::input(format!("{}: {error}", path.display())))
@@ -173,7 +172,7 @@ fn absolute(path: Option<PathBuf>) -> Result<Option<PathBuf>, Failure> {
     path.map(absolute).transpose()
 }
 
-/// Whether a command could begin with it; nobody is asked.
+/// Checks that a client can be built from the context. Does not contact the cluster.
 fn check(context: &Context) -> Result<(), Failure> {
     let endpoints = match &context.cluster {
         None => context.endpoints.clone(),
@@ -212,14 +211,14 @@ fn list(json: bool) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// The context in use, or why it is not known.
+/// The name of the current context, or the error from determining it.
 type InUse = Result<Option<ContextName>, Failure>;
 
 fn is(in_use: &InUse, name: &ContextName) -> bool {
     in_use.as_ref().is_ok_and(|in_use| in_use.as_ref() == Some(name))
 }
 
-/// What the list itself does not tell: why a context is in use that nobody chose, or none is.
+/// Explains why there is no current context, or which environment variable selected it.
 fn note(in_use: &InUse, set: Option<&&str>) -> Option<String> {
     match (in_use, set) {
         (Err(failure), _) => Some(format!("no current context: {}", failure.message)),

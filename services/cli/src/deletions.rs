@@ -1,5 +1,5 @@
-//! `meridian stream list --deleted`, `recover` and `forget`: events that a region took for a stream after it was deleted, because it
-//! was cut off and had not heard of that.
+//! Implements `meridian stream list --deleted`, `recover` and `forget`. They handle stray events, which a disconnected
+//! region accepted before it learnt that the stream was deleted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use meridian_terminal::{human, near, output};
 use meridian_types::{Lane, Offset, StreamId};
 use serde::Serialize;
 
-/// After so many events what was published is noted: whoever is interrupted repeats no more than that.
+/// Number of events between checkpoints. An interrupted recovery republishes at most this many.
 const NOTED: u64 = 10_000;
 
-/// `stream recover`.
+/// Arguments for `stream recover`.
 #[derive(Debug, Args)]
 pub struct Recover {
     /// ID of the deleted stream, from `stream list --deleted`.
@@ -31,7 +31,7 @@ pub struct Recover {
     target: Target,
 }
 
-/// `stream forget`.
+/// Arguments for `stream forget`.
 #[derive(Debug, Args)]
 pub struct Forget {
     /// ID of the deleted stream, from `stream list --deleted`.
@@ -43,15 +43,15 @@ pub struct Forget {
     target: Target,
 }
 
-/// A deletion, as it is printed.
+/// A deleted stream in the output of `stream list --deleted`.
 #[derive(Debug, Serialize)]
 struct Row {
     name: String,
     id: u64,
     deleted_at_ms: u64,
-    /// The stream that has the name now.
+    /// ID of the stream that now has the same name.
     recreated_as: Option<u64>,
-    /// Regions that may not have heard, or hold events that came after the deletion.
+    /// Stray event count for each region that has stray events or may not know of the deletion yet.
     regions: BTreeMap<String, u64>,
     events: u64,
 }
@@ -84,7 +84,7 @@ fn id_of(deletion: &Deletion) -> StreamId {
     StreamId(deletion.stream.as_ref().map_or(0, |stream| stream.id))
 }
 
-/// `stream list --deleted`.
+/// Runs `stream list --deleted`.
 pub async fn list(admin: &Admin, as_json: bool) -> Outcome {
     let rows: Vec<Row> = admin.list_deletions().await?.iter().map(Row::from).collect();
     if as_json {
@@ -113,7 +113,7 @@ async fn find(admin: &Admin, id: u64) -> Result<Deletion, Failure> {
     })
 }
 
-/// `stream forget`.
+/// Runs `stream forget`.
 pub async fn forget(args: Forget) -> Outcome {
     let admin = args.target.any(args.timeout)?.admin();
     let deletion = find(&admin, args.id).await?;
@@ -123,7 +123,7 @@ pub async fn forget(args: Forget) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// `stream recover`.
+/// Runs `stream recover`.
 pub async fn recover(args: Recover) -> Outcome {
     let client = args.target.any(args.timeout)?;
     let admin = client.admin();
@@ -173,17 +173,17 @@ pub async fn recover(args: Recover) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// Waits until all is stored that was published, and has that noted.
+/// Waits until all published events are stored, then records them as settled.
 async fn note(admin: &Admin, id: StreamId, publisher: &Publisher, left: &mut Left) -> Result<(), Failure> {
     publisher.flush().await?;
     Ok(admin.settle_deletion(id, left.taken()).await?)
 }
 
-/// What is still to be published anew.
+/// Tracks which stray events still have to be republished.
 struct Left {
-    /// Of each lane that has something left, where that ends.
+    /// End offset of each lane that has stray events left.
     until: BTreeMap<Lane, Offset>,
-    /// What was taken since it was last noted.
+    /// Next offset of each lane that advanced since the last checkpoint.
     taken: BTreeMap<Lane, Offset>,
 }
 
@@ -204,7 +204,7 @@ impl Left {
         self.until.is_empty()
     }
 
-    /// Takes events of a lane; false: they are not wanted.
+    /// Records a range of a lane as handled. Returns `false` if the range contains no stray events to recover.
     fn take(&mut self, lane: Lane, first: Offset, next: Offset) -> bool {
         let Some(&until) = self.until.get(&lane) else { return false };
         if next >= until {
@@ -255,7 +255,7 @@ mod tests {
         assert_eq!(left.taken(), []);
         assert!(take(&mut left, 1, 6));
         assert!(!take(&mut left, 1, 7), "it came later than what was asked for");
-        // A gap reaches past the end.
+        // The gap extends past the lane's end offset.
         assert!(left.take(lane(2), Offset(0), Offset(20)) && left.is_empty());
         assert_eq!(left.taken().iter().map(|stray| stray.next).collect::<Vec<_>>(), [7, 9]);
     }

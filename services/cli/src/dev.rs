@@ -1,4 +1,4 @@
-//! `meridian dev`: a world on one machine, until it is told to end.
+//! Implements `meridian dev`, which runs a local cluster until it is stopped.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use tokio_util::sync::CancellationToken;
 use crate::node::of_config;
 use crate::serve;
 
-/// How long a world that has just started may take to answer.
+/// Maximum time for a newly started cluster to respond.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// `meridian dev`.
+/// Arguments for `meridian dev`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Comma-separated region names for a new cluster. Default: us,eu,ap.
@@ -68,7 +68,6 @@ pub fn to_failure(error: DevError) -> Failure {
     Failure { exit, message: error.to_string() }
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let stop = CancellationToken::new();
     Signals::stopping(stop.clone())?;
@@ -94,7 +93,7 @@ pub async fn run(args: Args) -> Outcome {
     });
     let world = tokio::select! {
         world = World::start(options, launcher, tell) => world.map_err(to_failure)?,
-        // The nodes end with the world that is dropped here; those of other processes see their stdin end.
+        // Dropping the cluster stops in-process nodes. Child processes exit when their stdin closes.
         () = stop.cancelled() => return Ok(Exit::Interrupted),
     };
     if args.secure
@@ -113,7 +112,7 @@ pub async fn run(args: Args) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// The catalog of a world that was plain before still says http:// of its nodes.
+/// Updates the catalog of a cluster that previously ran without TLS and still lists `http://` node addresses.
 async fn correct_addresses(world: &World) -> Result<(), Failure> {
     let admin = Target::of_file(world.cluster_path()).any(PATIENCE)?.admin();
     let known = admin.topology().await?.nodes;
@@ -165,13 +164,13 @@ fn show(world: &World) -> Result<(), Failure> {
     output::line(format_args!("cluster: {}", world.cluster_path().display()))
 }
 
-/// Where a browser sees the whole world.
+/// Returns the address of the web console.
 pub fn console(world: &World) -> Option<String> {
     let node = world.cluster().regions.into_iter().flat_map(|region| region.nodes).next()?;
     Some(node.admin)
 }
 
-/// Each node as a process of this same binary.
+/// Returns a launcher that runs each node as a child process of this binary.
 pub fn processes() -> Result<Launcher, Failure> {
     let exe = std::env::current_exe().map_err(|error| {
         Failure::input(format!("cannot find the path of the meridian executable: {error}"))

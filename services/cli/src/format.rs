@@ -1,4 +1,4 @@
-//! `meridian format`: makes a new node's data folder.
+//! Implements `meridian format`, which initialises a new node's data directory.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -9,7 +9,7 @@ use meridian_node::{folder, owner_key};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
 
-/// `meridian format`.
+/// Arguments for `meridian format`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Path to the node's configuration file.
@@ -17,7 +17,6 @@ pub struct Args {
     config: PathBuf,
 }
 
-/// Runs the command.
 pub fn run(args: &Args) -> Outcome {
     let config = NodeConfig::load(&args.config).map_err(|error| Failure::input(error.to_string()))?;
     become_owner(&config.data_dir());
@@ -40,8 +39,8 @@ pub fn run(args: &Args) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// Root formats the folder of a service's user as that user, who could not open it otherwise: by running the command again.
-/// Comes back where there is nothing to change, or it is not allowed.
+/// If run as root, re-executes the command as the owner of `dir`, who could not open the new files otherwise. Returns
+/// if that is unnecessary or not permitted.
 fn become_owner(folder: &Path) {
     let Ok(owner) = folder.metadata() else { return };
     let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);

@@ -1,4 +1,5 @@
-//! `meridian gap list`: events that a region lacks: they were gone everywhere else before it could copy them, or a full disk has dropped them.
+//! Implements `meridian gap list`. A gap is a range of events that a region lacks, because they were deleted elsewhere
+//! before it mirrored them or were dropped on a full disk.
 
 use std::time::Duration;
 
@@ -11,14 +12,14 @@ use serde::Serialize;
 
 use crate::answers::{OTHERS_WITHIN, hear, regions_shown};
 
-/// The commands.
+/// Subcommands of `meridian gap`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// List the events that each region is missing, with the time and cause of each gap.
     List(List),
 }
 
-/// `gap list`.
+/// Arguments for `gap list`.
 #[derive(Debug, Args)]
 pub struct List {
     /// List only this stream's gaps.
@@ -33,28 +34,28 @@ pub struct List {
     target: Target,
 }
 
-/// A gap, as it is printed.
+/// A gap in the command's output.
 #[derive(Debug, Serialize)]
 struct Row {
-    /// Which region has it.
+    /// The region that is missing the events.
     region: String,
     stream: String,
     partition: u32,
-    /// Who wrote the events.
+    /// The region in which the events were published.
     origin: String,
     first: u64,
     last: u64,
     events: u64,
     since_ms: u64,
-    /// When the bus received the last of them.
+    /// Time at which the last missing event was received.
     newest_ms: u64,
-    /// Regions that could not be asked for them.
+    /// Regions that were unreachable when the events were requested.
     unasked: Vec<String>,
-    /// The region would not keep them any more, had it got them.
+    /// Whether this region's retention would have deleted the events by now.
     expired: bool,
-    /// Regions from which readers get the events.
+    /// Regions from which readers can still fetch the events.
     held_by: Vec<String>,
-    /// The region had them, and a full disk has dropped them.
+    /// Whether the region stored the events but dropped them because its disk was full.
     dropped_early: bool,
 }
 
@@ -94,11 +95,10 @@ impl Row {
     }
 }
 
-/// Runs one.
 pub async fn run(command: Command) -> Outcome {
     let Command::List(args) = command;
     if let Some(stream) = &args.stream {
-        // A name that was mistyped has no gaps either.
+        // Check that the stream exists, since a mistyped name would also show no gaps.
         let admin = args.target.any(args.timeout)?.admin();
         near::stream(&admin, stream, admin.get_stream(stream).await).await?;
     }

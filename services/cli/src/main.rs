@@ -1,7 +1,7 @@
-//! The binary `meridian`.
+//! The `meridian` binary.
 //!
-//! Flows in: a command line. Flows out: what was asked for on stdout, everything else on stderr, and an exit code that
-//! means something. Must never contain a server crate, other than through `node` for `serve` and `dev`.
+//! Requested output goes to stdout and everything else to stderr, and exit codes are meaningful. Server crates may only
+//! be used through `node`, for `serve` and `dev`.
 
 mod answers;
 mod backup;

@@ -1,11 +1,11 @@
-//! `meridian manual`: pages for `man`, one a command.
+//! Implements `meridian manual`, which generates one man page per command.
 
 use std::path::PathBuf;
 
 use clap::Command;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 
-/// `meridian manual`.
+/// Arguments for `meridian manual`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Output directory.
@@ -13,7 +13,7 @@ pub struct Args {
     out: PathBuf,
 }
 
-/// Writes the pages.
+/// Writes the man pages to the output directory.
 pub fn run(args: &Args, command: Command) -> Outcome {
     let written =
         std::fs::create_dir_all(&args.out).and_then(|()| clap_mangen::generate_to(command, &args.out));

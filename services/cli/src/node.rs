@@ -1,4 +1,4 @@
-//! `meridian node`: the nodes of the cluster, adding one, and taking one out of use.
+//! Implements `meridian node`, which lists, adds, drains and removes nodes.
 
 pub mod show;
 
@@ -54,7 +54,7 @@ either order, each with --config node.toml.
 
 To add the node from another machine, pass its ID, --region, --disk, --peer and --client instead of --config.";
 
-/// `node add`.
+/// Arguments for `node add`.
 #[derive(Debug, Args)]
 pub struct Add {
     /// Configuration file of the new node. Run `meridian format` for the node first. Without --cluster or --endpoint,
@@ -88,7 +88,7 @@ pub struct Add {
     target: Anywhere,
 }
 
-/// `node list`.
+/// Arguments for `node list`.
 #[derive(Debug, Args)]
 pub struct List {
     /// Print JSON.
@@ -101,7 +101,7 @@ pub struct List {
     target: Target,
 }
 
-/// `node drain`.
+/// Arguments for `node drain`.
 #[derive(Debug, Args)]
 pub struct Drain {
     /// Name or ID of the node.
@@ -119,7 +119,7 @@ pub struct Drain {
     target: Target,
 }
 
-/// `node remove`.
+/// Arguments for `node remove`.
 #[derive(Debug, Args)]
 pub struct Remove {
     /// Name or ID of the node.
@@ -131,7 +131,7 @@ pub struct Remove {
     target: Target,
 }
 
-/// `node rebuild-index`.
+/// Arguments for `node rebuild-index`.
 #[derive(Debug, Args)]
 pub struct RebuildIndex {
     /// The node's configuration file.
@@ -139,35 +139,34 @@ pub struct RebuildIndex {
     config: PathBuf,
 }
 
-/// A node, as its own region knows it, or another where that is silent.
+/// A node as reported by its own region, or by another region if its own is unreachable.
 #[derive(Debug, PartialEq, Serialize)]
 struct Row {
     node: u32,
-    /// Null: it has none.
+    /// `None` if the node has no name.
     name: Option<String>,
     region: String,
     endpoint: String,
     disk: String,
-    /// In a word: live, draining, dead, *cut off*, joining, *not joined*, unknown.
+    /// One of `live`, `draining`, `dead`, `cut off`, `joining`, `not joined` and `unknown`.
     state: &'static str,
-    /// Null: whoever answered does not know.
+    /// `None` if the responding node does not know.
     live: Option<bool>,
     draining: Option<bool>,
-    /// False: it was admitted, and has not come yet.
+    /// `Some(false)` if the node was added but has not joined yet.
     joined: Option<bool>,
-    /// Addresses that it advertises and that do not lead to it.
+    /// Advertised addresses at which the node cannot be reached.
     unreached: Vec<Unreached>,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
 struct Unreached {
-    /// Whom it is for.
+    /// The listener that the address is for: `peer` or `client`.
     listener: &'static str,
     address: String,
     why: String,
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::List(args) => list(args).await,
@@ -209,7 +208,8 @@ async fn drain(args: Drain) -> Outcome {
     Ok(exit)
 }
 
-/// What a node that is drained still has. A set that is still changing may yet count on it.
+/// Reports what a draining node still holds. A replica set that is still changing may depend on the node, so the drain
+/// waits for it too.
 fn left_on(id: NodeId, node: &str, shards: &[Shard]) -> Look {
     let has = |shard: &&Shard| shard.members.contains(&id.0) || shard.learner == Some(id.0);
     let replicas = shards.iter().filter(has).count() as u64;
@@ -229,7 +229,7 @@ async fn add(args: Add) -> Outcome {
     let (request, seeds) = match &args.config {
         Some(file) => of_config(file)?,
         None => {
-            // clap has seen to it that all are there.
+            // clap guarantees that all of these arguments are present.
             let text = |value: &Option<String>| value.clone().unwrap_or_default();
             let url = |value: &Option<String>| {
                 let text = text(value);
@@ -280,7 +280,8 @@ fn rebuild_index(file: &Path) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// What a node's own file and folder say of it, and whom of its cluster to ask.
+/// Builds an add-node request from the node's configuration and data directory, and returns it with the endpoints to
+/// send it to.
 pub fn of_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), Failure> {
     let bad = |error: &dyn std::error::Error| Failure::input(error.to_string());
     let config = NodeConfig::load(file).map_err(|error| bad(&error))?;
@@ -299,8 +300,8 @@ pub fn of_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), Failure> 
     Ok((request, seeds))
 }
 
-/// The clients' addresses of the other nodes. The only one of its cluster is asked itself, where it listens: what it advertises may be
-/// what is to be corrected.
+/// Returns the client addresses of the other nodes. A single-node cluster uses its own listen address, because the
+/// advertised address may be the one being corrected.
 fn seeds(config: &NodeConfig) -> Vec<String> {
     let others = config.cluster.nodes.iter().filter(|other| other.id != config.node.id);
     let seeds: Vec<String> = others.map(|other| other.client.clone()).collect();
@@ -318,7 +319,8 @@ fn seeds(config: &NodeConfig) -> Vec<String> {
 }
 
 async fn list(args: List) -> Outcome {
-    // What a region's nodes do, only they know. Where one has none yet, whoever was named is asked alone.
+    // Only a region's own nodes know their state. If not all regions can be addressed yet, query only the one that was
+    // named.
     let regions = match args.target.all(args.timeout).await {
         Ok(regions) => regions,
         Err(_) => args.target.named_or_all(args.timeout).await?,
@@ -352,7 +354,7 @@ async fn list(args: List) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// The nodes, as regions know them, as JSON and for people.
+/// Renders the node list as JSON and as text.
 pub fn shown(topologies: &[GetTopologyResponse], names: &Names) -> (Value, Page) {
     let rows = merge(topologies, names);
     (json!(rows), page(&rows, names))
@@ -379,7 +381,7 @@ fn page(rows: &[Row], names: &Names) -> Page {
     page
 }
 
-/// Every node once; what its own region says of it counts.
+/// Returns one row per node, preferring the report of the node's own region.
 fn merge(topologies: &[GetTopologyResponse], names: &Names) -> Vec<Row> {
     let mut rows: BTreeMap<(String, u32), Row> = BTreeMap::new();
     for topology in topologies {
@@ -409,7 +411,7 @@ impl Row {
         }
     }
 
-    /// Its state, as wide as the column.
+    /// Returns the state, coloured and padded to the column width.
     fn shown(&self) -> String {
         let (text, tone) = match self.state {
             "live" => ("live", Tone::Well),
@@ -431,7 +433,7 @@ impl From<&UnreachedAddress> for Unreached {
     }
 }
 
-/// In a word.
+/// Returns the node's state as a short label.
 pub fn state(node: &v1::Node) -> &'static str {
     match (node.live, node.draining) {
         _ if node.joining => "joining",

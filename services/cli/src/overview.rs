@@ -1,4 +1,5 @@
-//! The whole cluster at a glance: one node answers for all regions. Where it is of version 0.1.0, each node is asked for its part.
+//! Fetches the overview of all regions from one node. If that node runs version 0.1.0, each node is queried for its
+//! part instead.
 
 use std::time::Duration;
 
@@ -9,26 +10,27 @@ use meridian_sdk::v1::{GetWorldResponse, Region, WorldRegion};
 use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::{Exit, Failure, of_client};
 
-/// Whom to ask.
+/// Fetches cluster overviews and caches the connections for them.
 pub struct Overview {
     target: Target,
     timeout: Duration,
-    /// Any node.
+    /// Client for any node of the cluster.
     one: Admin,
-    /// That one does not know the question.
+    /// Whether that node does not support the overview request.
     is_older: bool,
-    /// Each region's nodes, once they had to be asked.
+    /// Clients for each region's nodes, created when they are first needed.
     each: Option<Vec<(String, Vec<Admin>)>>,
 }
 
 impl Overview {
-    /// Of the cluster that is meant. One node may take `one_within` to answer for all; where each is asked instead, they may take `timeout`.
+    /// Creates a client for `target`. `single_timeout` applies when one node reports on all regions, and `timeout` when
+    /// each node is queried.
     pub fn new(target: &Target, one_within: Duration, timeout: Duration) -> Result<Self, Failure> {
         let one = target.any(one_within)?.admin();
         Ok(Self { target: target.clone(), timeout, one, is_older: false, each: None })
     }
 
-    /// What one node can learn of all regions.
+    /// Fetches the overview as one node sees it.
     pub async fn by_one(&mut self) -> Result<GetWorldResponse, Failure> {
         match self.ask_one().await {
             Some(answer) => Ok(answer?),
@@ -36,8 +38,8 @@ impl Overview {
         }
     }
 
-    /// The same; but where that node does not reach a region, or nobody answers for all, each region is asked from here. And whether a
-    /// node refuses to say anything.
+    /// Like `fetch`, but queries each region directly if that node fails or cannot reach a region. Also returns whether
+    /// any node rejected the request.
     pub async fn by_all(&mut self) -> Result<(GetWorldResponse, bool), Failure> {
         if let Some(Ok(world)) = self.ask_one().await {
             let is_whole = world.regions.iter().all(|region| region.unreachable.is_empty());
@@ -48,7 +50,7 @@ impl Overview {
         self.ask_each().await
     }
 
-    /// None: it is of version 0.1.0.
+    /// Returns `None` if the node runs version 0.1.0, which lacks this request.
     async fn ask_one(&mut self) -> Option<Result<GetWorldResponse, SdkError>> {
         if self.is_older {
             return None;

@@ -1,4 +1,4 @@
-//! What a stream keeps: the options that say it, `meridian stream trim`, and `meridian stream explain`.
+//! Stream retention: the retention options, `meridian stream trim` and `meridian stream explain`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,20 +16,20 @@ use serde::Serialize;
 use crate::answers::{OTHERS_WITHIN, hear, regions_shown};
 use crate::consume;
 
-/// What stands for no bound in a region's own retention, and how people write it.
+/// The value that means "no limit" in a region's retention override. Users write `forever` or `all`.
 const NO_BOUND: u64 = u64::MAX;
 const FOREVER: &str = "forever";
 const ALL: &str = "all";
-/// Events cannot be kept for less.
+/// Shortest retention time that a stream accepts.
 const SHORTEST: Duration = Duration::from_secs(60);
-/// Events that come late from another region stay for so long, if their retention is not shorter.
+/// Minimum time that late events from another region are retained, unless the retention itself is shorter.
 const AT_LEAST_THERE_MS: u64 = 3_600_000;
-/// Whoever writes less without a unit has mostly forgotten that.
+/// A smaller size without a unit is rejected, because the unit was probably forgotten.
 const SMALLEST: u64 = 1 << 20;
-/// A region that says nothing for so long is left out of what is reckoned beforehand.
+/// A region that does not respond within this time is left out of the preview.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long and how much is kept.
+/// Options that set a stream's retention time and size.
 #[derive(Debug, Default, Args)]
 pub struct Keep {
     /// How long to retain an event after the cluster receives it, such as 7d or `forever`. Default for a new stream:
@@ -49,7 +49,7 @@ pub struct Keep {
 }
 
 impl Keep {
-    /// Puts what was given into settings; the rest of them stays.
+    /// Applies the options that were given to `settings`, and leaves the other settings unchanged.
     pub fn put_into(&self, settings: &mut StreamSettings) {
         let changed = |given: Option<u64>, was: Option<u64>| match given {
             Some(NO_BOUND) => None,
@@ -108,7 +108,7 @@ fn of_region(
     }
 }
 
-/// What a region keeps, for people: `for 7d`, `for ever`.
+/// Formats a retention time, such as `7d` or `for ever`.
 pub fn for_how_long(ms: Option<u64>) -> String {
     match ms.filter(|ms| *ms < NO_BOUND) {
         Some(ms) => human::exact_time(Duration::from_millis(ms)),
@@ -116,12 +116,12 @@ pub fn for_how_long(ms: Option<u64>) -> String {
     }
 }
 
-/// The same of its size: `10.0 GiB`, `none`.
+/// Formats a retention size, such as `10.0 GiB` or `none`.
 pub fn size_limit(bytes: Option<u64>) -> String {
     bytes.filter(|bytes| *bytes < NO_BOUND).map_or_else(|| "none".to_owned(), human::bytes)
 }
 
-/// The options that give a stream what it keeps.
+/// Returns the command-line options that reproduce a stream's retention.
 pub fn options(settings: &StreamSettings) -> String {
     let age = |ms: u64| if ms == NO_BOUND { FOREVER.to_owned() } else { for_how_long(Some(ms)) };
     let size = |bytes: u64| if bytes == NO_BOUND { ALL.to_owned() } else { bytes.to_string() };
@@ -137,14 +137,15 @@ pub fn options(settings: &StreamSettings) -> String {
     options.join(" ")
 }
 
-/// What the regions of a stream have to say.
+/// The retention reports of the queried regions.
 struct Asked {
     answers: Vec<GetRetentionResponse>,
-    /// Those that say nothing.
+    /// Names of the regions that did not respond.
     silent: Vec<String>,
 }
 
-/// Asks regions. Once one has answered, the others have so long; those that say nothing are named on stderr, too.
+/// Queries each region's retention. After the first response, the others have `others_timeout`. Unreachable regions are
+/// also reported on stderr.
 async fn ask(
     regions: &[Region],
     stream: &str,
@@ -170,7 +171,8 @@ fn going(lane: &KeptLane) -> u64 {
     lane.kept_from.saturating_sub(lane.first)
 }
 
-/// `1,234 events in us, 200 events in eu`; none: nothing goes.
+/// Describes the events that would be deleted, such as `1,234 events in us, 200 events in eu`. Returns `None` if there
+/// are none.
 fn losses(Asked { answers, silent }: &Asked) -> Option<String> {
     let unknown = silent.iter().map(|region| format!("an unknown number in {region} (unreachable)"));
     let losses = answers.iter().filter_map(|answer| {
@@ -181,7 +183,7 @@ fn losses(Asked { answers, silent }: &Asked) -> Option<String> {
     (!losses.is_empty()).then(|| losses.join(", "))
 }
 
-/// Goes on if nothing is lost, or with a yes.
+/// Asks for confirmation of `effect`, or only prints it with `--yes` or without a terminal.
 fn confirm(what: &str, yes: bool) -> Result<(), Failure> {
     if !yes && question::can_ask() {
         return question::confirm(&format!("{what}. This cannot be undone. Continue?"));
@@ -193,7 +195,8 @@ fn confirm(what: &str, yes: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Says where a disk is full before anything goes, and, where less is kept, how many events go at once; asks whether these may.
+/// Previews new retention settings. Warns if a disk would fill up first, and asks for confirmation if shorter retention
+/// deletes events immediately.
 pub async fn confirm_settings(
     target: &Target,
     stream: &str,
@@ -209,7 +212,7 @@ pub async fn confirm_settings(
     let asked = match asked.await {
         Ok(asked) => asked,
         Err(failure) if keeps_less => return Err(failure),
-        // Nothing is lost: what disks make of it would only be good to know.
+        // No events are deleted, and the disk forecast is only informational.
         Err(_) => return Ok(()),
     };
     for answer in &asked.answers {
@@ -223,7 +226,7 @@ pub async fn confirm_settings(
     }
 }
 
-/// Retention asks for more than a disk holds.
+/// Formats the warning that a disk will fill up before retention deletes anything.
 fn full_before(region: &str, at_ms: u64) -> String {
     let at = moment::text(at_ms);
     let day = at.split('T').next().unwrap_or_default();
@@ -233,7 +236,7 @@ fn full_before(region: &str, at_ms: u64) -> String {
     )
 }
 
-/// Where a stream is to begin.
+/// The position before which events are deleted.
 #[derive(Clone, Debug)]
 enum Before {
     Time(Timestamp),
@@ -257,7 +260,7 @@ fn parse_before(text: &str) -> Result<Before, String> {
     }
 }
 
-/// `stream trim`.
+/// Arguments for `stream trim`.
 #[derive(Debug, Args)]
 pub struct Trim {
     /// Name of the stream.
@@ -279,13 +282,13 @@ pub struct Trim {
     target: Target,
 }
 
-/// Drops the beginning of a stream, in every region.
+/// Deletes the start of a stream in every region.
 pub async fn trim(args: Trim) -> Outcome {
     let what_if = match &args.before {
         Before::Time(time) => WhatIf::ReceivedBeforeMs(time.0),
         Before::Cursor(cursor) => WhatIf::TrimmedBefore(cursor.to_bytes().into()),
     };
-    // What really goes is to be known of every region.
+    // A real trim needs a response from every region.
     let others_within = if args.dry_run { OTHERS_WITHIN } else { args.timeout };
     let regions = args.target.all(args.timeout).await?;
     let asked = ask(&regions, &args.stream, Some(&what_if), others_within).await?;
@@ -301,7 +304,7 @@ pub async fn trim(args: Trim) -> Outcome {
         (Before::Cursor(cursor), []) => check_held(cursor, answers)?,
         _ => {}
     }
-    // As it was understood: a local time is taken for UTC.
+    // Echo the time as parsed, because a time without an offset is treated as UTC.
     let before = match &args.before {
         Before::Time(time) => format!("received before {}", moment::text(time.0)),
         Before::Cursor(_) => "before that cursor".to_owned(),
@@ -325,7 +328,7 @@ pub async fn trim(args: Trim) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// A node would refuse what no region has, but only once somebody has said yes to it.
+/// Rejects a cursor beyond the end of the stream. A node would reject it too, but only after the user has confirmed.
 fn check_held(cursor: &Cursor, answers: &[GetRetentionResponse]) -> Result<(), Failure> {
     let mut ends = Cursor::start(cursor.stream);
     for kept in answers.iter().flat_map(|answer| &answer.lanes) {
@@ -341,7 +344,8 @@ fn check_held(cursor: &Cursor, answers: &[GetRetentionResponse]) -> Result<(), F
     }
 }
 
-/// Behind what goes in any region: one may hold what others dropped long ago, and then knows best where a time begins.
+/// Returns the furthest trim position of any region. A region that still stores events that others deleted knows best
+/// where a time falls.
 fn furthest(answers: &[GetRetentionResponse]) -> Result<Cursor, Failure> {
     let mut cursor = Cursor::start(StreamId(answers.first().map_or(0, |answer| answer.stream_id)));
     for kept in answers.iter().flat_map(|answer| &answer.lanes).filter(|kept| going(kept) > 0) {
@@ -358,7 +362,7 @@ fn lane_of(kept: &KeptLane) -> Result<Lane, Failure> {
     })
 }
 
-/// `stream explain`.
+/// Arguments for `stream explain`.
 #[derive(Debug, Args)]
 pub struct Explain {
     /// Name of the stream.
@@ -373,36 +377,37 @@ pub struct Explain {
     target: Target,
 }
 
-/// What a region keeps, as it is printed.
+/// A region's retention in the output of `stream explain`.
 #[derive(Debug, Serialize)]
 struct RegionRow {
     region: String,
     retention_ms: Option<u64>,
     retention_bytes: Option<u64>,
-    /// When a disk there is full, before anything of the stream goes; null: that is not to be expected.
+    /// Estimated time at which a disk fills up before any of the stream's events expire. `None` if that is not
+    /// expected.
     disk_full_at_ms: Option<u64>,
     lanes: Vec<LaneRow>,
 }
 
-/// What is kept of a lane.
+/// The retained events of one lane.
 #[derive(Debug, Serialize)]
 struct LaneRow {
     partition: u32,
-    /// Who writes it.
+    /// The region that writes the lane.
     origin: String,
     first: u64,
-    /// None: there is none.
+    /// Offset of the last event. `None` if the lane is empty.
     last: Option<u64>,
     bytes: u64,
-    /// When the bus received the first event.
+    /// Time at which the cluster received the first event.
     oldest_ms: Option<u64>,
-    /// When that goes by its age. In the past: it is about to.
+    /// Time at which the first event expires. If it is in the past, deletion is imminent.
     goes_at_ms: Option<u64>,
-    /// So many events are about to go.
+    /// Number of events that are due for deletion.
     going: u64,
-    /// Regions that have not got all of those.
+    /// Regions that have not yet mirrored all events due for deletion.
     unread_by: Vec<String>,
-    /// Those stay until these regions have them.
+    /// Whether those events are retained until the regions in `unread_by` have mirrored them.
     held: bool,
 }
 
@@ -443,14 +448,14 @@ impl RegionRow {
 }
 
 impl LaneRow {
-    /// Whether what goes by its age has more time here, as it may have come later than it was to be kept.
+    /// Returns whether expired events may be retained longer because they were mirrored after they expired.
     fn may_have_come_late(&self, region: &RegionRow, now_ms: u64) -> bool {
         let is_own = self.origin.split('@').next() == Some(region.region.as_str());
         let is_old = self.goes_at_ms.is_some_and(|at| at <= now_ms);
         !is_own && is_old && region.retention_ms.is_some_and(|age| age > AT_LEAST_THERE_MS)
     }
 
-    /// When the oldest event goes, and why it has not.
+    /// Describes when the oldest event is deleted, or why it is still stored.
     fn goes(&self, region: &RegionRow, now_ms: u64) -> String {
         if self.last.is_none() {
             return "-".to_owned();
@@ -477,7 +482,7 @@ impl LaneRow {
     }
 }
 
-/// What each region keeps of a stream, and what goes when.
+/// Runs `stream explain`, which shows each region's retained events and when they expire.
 pub async fn explain(args: Explain) -> Outcome {
     let regions = regions_shown(&args.target, args.timeout).await?;
     let answers = ask(&regions, &args.stream, None, OTHERS_WITHIN).await?.answers;

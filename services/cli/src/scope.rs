@@ -1,9 +1,9 @@
-//! Who shares a group's work, as people write it.
+//! The `--scope` option of groups and queues.
 
 use clap::ValueEnum;
 use meridian_sdk::GroupScope;
 
-/// `--scope`.
+/// Whether a group is limited to one region or shared by all regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Scope {
     Region,

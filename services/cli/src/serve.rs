@@ -1,4 +1,4 @@
-//! `meridian serve`: one node, until it is told to end.
+//! Implements `meridian serve`, which runs one node until it is stopped.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
 use tokio_util::sync::CancellationToken;
 
-/// `meridian serve`.
+/// Arguments for `meridian serve`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The node's configuration file.
@@ -20,7 +20,7 @@ pub struct Args {
     until_stdin_ends: bool,
 }
 
-/// Runs the command. The node has its own runtime; this one only waits for signals.
+/// Runs the node. The node has its own runtime; the one built here only waits for signals.
 pub fn run(args: &Args) -> Outcome {
     abort_on_panic();
     let config = NodeConfig::load(&args.config).map_err(|error| Failure::input(error.to_string()))?;
@@ -32,11 +32,11 @@ pub fn run(args: &Args) -> Outcome {
     if args.until_stdin_ends {
         end_with_stdin(stop.clone());
     }
-    // SIGTERM and Ctrl-C drain.
+    // SIGTERM and Ctrl-C start a graceful shutdown.
     runtime.block_on(async { Signals::stopping(stop.clone()) })?;
     let served = runtime.block_on(serve(config, stop));
     if matches!(served, Err(ServeError::Restored { .. })) {
-        // In place: its id, its stdin and whoever watches it stay.
+        // Restart with `exec`, which keeps the process ID, stdin and supervisor.
         let error = std::process::Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
         return Err(Failure {
             exit: Exit::Refused,
@@ -45,24 +45,24 @@ pub fn run(args: &Args) -> Outcome {
             ),
         });
     }
-    // What was acknowledged is on the disk; nothing that is left is worth waiting for.
+    // Everything acknowledged is on disk, so there is no need to wait for the remaining tasks.
     runtime.shutdown_background();
     served.map_err(refused).map(|()| Exit::Ok)
 }
 
-/// The end of stdin drains too: whoever holds the other end is gone.
+/// Starts a graceful shutdown when stdin closes, which means that the parent process has exited.
 pub fn end_with_stdin(stop: CancellationToken) {
-    // A thread of its own: a read of stdin cannot be cancelled.
+    // Use a dedicated thread, because a read from stdin cannot be cancelled.
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
         stop.cancel();
     });
 }
 
-/// What an operator can put right by settings alone is bad input: starting again would not help.
+/// Converts a node error to a `Failure`. Configuration errors count as bad input, because a restart would not fix them.
 fn refused(error: ServeError) -> Failure {
     let exit = match &error {
-        // It may come: whoever starts services again is to do so.
+        // The address may become available, so the service manager should restart the node.
         ServeError::Listen { source, .. } if source.kind() == std::io::ErrorKind::AddrNotAvailable => {
             Exit::Refused
         }

@@ -1,4 +1,4 @@
-//! Waiting until a region's shards lie where they are to lie.
+//! Waits until a region's shards reach their intended placement.
 
 use std::time::{Duration, Instant};
 
@@ -10,18 +10,19 @@ use meridian_terminal::signals::Signals;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const SAY_EVERY: Duration = Duration::from_secs(5);
 
-/// What a look at the shards showed.
+/// The result of checking the shards once.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Look {
-    /// Nothing is left to wait for.
+    /// The intended placement is reached.
     Settled,
-    /// This is.
+    /// Still in progress; the message describes what remains.
     Waiting(String),
-    /// It will not come to that.
+    /// The intended placement will not be reached.
     GivenUp(String),
 }
 
-/// Looks until it is settled, and says now and then what is left. Ctrl-C ends the waiting alone.
+/// Polls the shards until `check` reports that they have settled, and prints progress periodically. Ctrl-C stops only
+/// the waiting, not the operation.
 pub async fn wait(admin: &Admin, mut look: impl FnMut(&[Shard]) -> Look) -> Outcome {
     let signals = Signals::listen()?;
     let mut said: Option<Instant> = None;

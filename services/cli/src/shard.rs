@@ -1,4 +1,4 @@
-//! `meridian shard`: who leads each shard, who has replicas of it and how far they are; and moving a replica.
+//! Implements `meridian shard`, which lists each shard's leader, replicas and progress, and moves replicas.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::settling;
 use crate::settling::Look;
 
-/// How long a region's nodes may take to hear what was decided.
+/// Time that a region's nodes may take to learn of a scheduled move.
 const HEARD_WITHIN: Duration = Duration::from_secs(15);
 
 /// Shard commands.
@@ -35,7 +35,7 @@ pub enum Command {
     Move(Move),
 }
 
-/// `shard list`.
+/// Arguments for `shard list`.
 #[derive(Debug, Args)]
 pub struct List {
     /// Print JSON.
@@ -48,7 +48,7 @@ pub struct List {
     target: Target,
 }
 
-/// `shard move`.
+/// Arguments for `shard move`.
 #[derive(Debug, Args)]
 pub struct Move {
     /// Shard to move. Give the origin region and shard number (us/3), or the form used in logs (r1.1/3).
@@ -70,17 +70,17 @@ pub struct Move {
     target: Target,
 }
 
-/// A shard, as a node of the region that holds it knows it.
+/// A shard as reported by one node of the region that stores it.
 #[derive(Debug, PartialEq, Serialize)]
 struct Row {
-    /// The region that writes it.
+    /// The region that writes the shard.
     origin: String,
     incarnation: u32,
     number: u32,
-    /// For people.
+    /// Display name, such as `us/3`.
     #[serde(skip)]
     name: String,
-    /// The region that holds it.
+    /// The region that stores this replica set.
     region: String,
     leader: Option<u32>,
     epoch: u32,
@@ -88,7 +88,7 @@ struct Row {
     learner: Option<u32>,
     version: u32,
     changing: bool,
-    /// Whose marks these are.
+    /// The reporting node, to which `role` and the log positions refer.
     node: u32,
     role: &'static str,
     appended: u64,
@@ -97,7 +97,6 @@ struct Row {
     damaged: bool,
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::List(args) => list(args).await,
@@ -114,7 +113,7 @@ async fn move_replica(args: Move) -> Outcome {
     match region.admin.move_shard(moving.shard, from, to).await {
         Ok(()) => {}
         Err(SdkError::Refused(error)) if error.reason == Reason::PlacementRefused => {
-            // It may be refused because it is done.
+            // The move may have been rejected because it is already complete.
             if moving.stage(&region.admin.list_shards().await?.shards) != Stage::Done {
                 return Err(SdkError::Refused(error).into());
             }
@@ -135,7 +134,7 @@ async fn move_replica(args: Move) -> Outcome {
             still = None;
             Look::Waiting(format!("{what} is moving from node {from} to node {to}"))
         }
-        // Who is asked may not have heard of it yet.
+        // The responding node may not know of the move yet.
         Stage::Still if still.get_or_insert_with(Instant::now).elapsed() < HEARD_WITHIN => {
             Look::Waiting(format!("{what} is scheduled to move from node {from} to node {to}"))
         }
@@ -151,17 +150,17 @@ async fn move_replica(args: Move) -> Outcome {
     Ok(exit)
 }
 
-/// A replica on its way.
+/// A requested move of one replica between two nodes.
 struct Moving {
     shard: ShardId,
     from: NodeId,
     to: NodeId,
 }
 
-/// How far it is.
+/// The progress of a replica move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Where it was, and nothing happens.
+    /// The replica has not moved, and the replica set is not changing.
     Still,
     UnderWay,
     Done,
@@ -182,7 +181,7 @@ impl Moving {
     }
 }
 
-/// A writer as people name it: `us`, `us@1` for an incarnation that is over, or `r1.1` by numbers.
+/// Resolves an origin given as `us`, as `us@1` for a past incarnation, or numerically as `r1.1`.
 fn writer<'a>(topology: &'a GetTopologyResponse, origin: &str) -> Option<(&'a v1::Region, u32)> {
     let region = |name: &str| topology.regions.iter().find(|row| row.name == name);
     if let Some(row) = region(origin) {
@@ -199,7 +198,7 @@ fn writer<'a>(topology: &'a GetTopologyResponse, origin: &str) -> Option<(&'a v1
     (1..=row.incarnation).contains(&incarnation).then_some((row, incarnation))
 }
 
-/// The shard that is meant.
+/// Resolves an origin and a shard number to a shard ID.
 fn find(topology: &GetTopologyResponse, origin: &str, number: u16) -> Result<ShardId, Failure> {
     let Some((row, incarnation)) = writer(topology, origin) else {
         let names: Vec<&str> = topology.regions.iter().map(|row| row.name.as_str()).collect();
@@ -244,7 +243,7 @@ async fn list(args: List) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// The shards of regions, each as one of its nodes listed them, as JSON and for people.
+/// Renders the shard lists of several regions as JSON and as text.
 pub fn shown<'a>(
     regions: impl IntoIterator<Item = (&'a GetTopologyResponse, &'a ListShardsResponse)>,
     names: &Names,
@@ -294,7 +293,7 @@ fn rows(topology: &GetTopologyResponse, listed: &ListShardsResponse) -> Vec<Row>
         }
     };
     let mut rows: Vec<Row> = listed.shards.iter().map(row).collect();
-    // A region's own shards first.
+    // List a region's own shards before mirrored ones.
     rows.sort_by(|a, b| {
         let key = |row: &Row| (row.origin != row.region, row.origin.clone(), row.incarnation, row.number);
         key(a).cmp(&key(b))
@@ -345,14 +344,14 @@ fn page(rows: &[Row], names: &Names) -> Page {
 }
 
 impl Row {
-    /// The members; a node that is to join them with a plus.
+    /// Formats the member IDs. A learner is prefixed with `+`.
     fn nodes(&self) -> String {
         let mut nodes: Vec<String> = self.members.iter().map(ToString::to_string).collect();
         nodes.extend(self.learner.map(|node| format!("+{node}")));
         if nodes.is_empty() { "?".to_owned() } else { nodes.join(",") }
     }
 
-    /// The members by name, whoever leads first.
+    /// Formats the member names, leader first.
     fn names(&self, names: &Names) -> String {
         let mut members = self.members.clone();
         members.sort_by_key(|node| Some(*node) != self.leader);

@@ -1,4 +1,4 @@
-//! `meridian stream`: rows of the catalog.
+//! Implements `meridian stream`, which creates, shows, updates and deletes streams.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::transaction::SkipSetting;
 /// The permission to change and delete streams.
 const MANAGE: &str = "manage-streams";
 
-/// What to do with streams.
+/// Subcommands of `meridian stream`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create a stream. Succeeds if the stream already exists with the same settings.
@@ -51,7 +51,7 @@ pub enum Command {
     Forget(deletions::Forget),
 }
 
-/// How long to try.
+/// The `--timeout` option of the stream commands.
 #[derive(Debug, Args)]
 struct Patience {
     /// Fail if no node responds within this time.
@@ -59,7 +59,7 @@ struct Patience {
     timeout: Duration,
 }
 
-/// `stream create`.
+/// Arguments for `stream create`.
 #[derive(Debug, Args)]
 pub struct Create {
     /// Name of the stream.
@@ -92,7 +92,7 @@ pub struct Create {
     target: Target,
 }
 
-/// `stream get`.
+/// Arguments for `stream get`.
 #[derive(Debug, Args)]
 pub struct Get {
     /// Name of the stream.
@@ -106,7 +106,7 @@ pub struct Get {
     target: Target,
 }
 
-/// `stream list`.
+/// Arguments for `stream list`.
 #[derive(Debug, Args)]
 pub struct List {
     /// List deleted streams that have leftover events. A disconnected region accepted these events before it learned of
@@ -122,7 +122,7 @@ pub struct List {
     target: Target,
 }
 
-/// `stream update`.
+/// Arguments for `stream update`.
 #[derive(Debug, Args)]
 pub struct Update {
     /// Name of the stream.
@@ -168,7 +168,7 @@ pub struct Update {
     target: Target,
 }
 
-/// `stream delete`.
+/// Arguments for `stream delete`.
 #[derive(Debug, Args)]
 pub struct Delete {
     /// Name of the stream.
@@ -185,7 +185,7 @@ pub struct Delete {
     target: Target,
 }
 
-/// A stream, as it is printed.
+/// A stream as shown in text and JSON output.
 #[derive(Debug, Serialize)]
 struct Row {
     name: String,
@@ -194,9 +194,9 @@ struct Row {
     partitions: u32,
     retention_ms: Option<u64>,
     retention_bytes: Option<u64>,
-    /// Regions that keep something else. 2^64-1: for ever, or all.
+    /// Retention overrides by region. `u64::MAX` means no limit.
     region_retention: BTreeMap<String, RegionRow>,
-    /// Events are acknowledged once so many regions have them; 0: as publishers ask.
+    /// Number of regions that must store an event before it is acknowledged. With 0, the publisher decides.
     min_regions: u32,
     deletion_protection: bool,
     labels: BTreeMap<String, String>,
@@ -206,14 +206,13 @@ struct Row {
     created: Option<bool>,
 }
 
-/// What one region keeps.
+/// One region's retention override.
 #[derive(Debug, Serialize)]
 struct RegionRow {
     retention_ms: Option<u64>,
     retention_bytes: Option<u64>,
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => create(args).await,
@@ -248,7 +247,8 @@ async fn delete(args: Delete) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// The node's answer, unless nothing is to be deleted after all.
+/// Asks for confirmation and deletes the stream. The outer error means that the user declined; the inner result is the
+/// node's response.
 async fn confirm_and_delete(
     args: &Delete,
     admin: &Admin,
@@ -259,7 +259,7 @@ async fn confirm_and_delete(
         }
         return Ok(admin.delete(&args.stream).await);
     }
-    // One that is not there is nothing to ask about.
+    // A stream that does not exist needs no confirmation.
     let stream = match admin.get_stream_to(MANAGE, &args.stream).await {
         Ok(stream) => stream,
         Err(error) => return Ok(Err(error)),
@@ -318,7 +318,7 @@ fn hidden_topic_warning(name: &str, region: &str) -> Option<String> {
     ))
 }
 
-/// Says which nodes may not know of a change yet, and what that means.
+/// Warns about nodes that have not confirmed a change, and explains the consequence.
 async fn warn_of(unheard: &[UnheardNode], meanwhile: &str, target: &Target, admin: &Admin) {
     if unheard.is_empty() {
         return;
@@ -370,7 +370,7 @@ async fn update(args: Update) -> Outcome {
         let less = keeps_less(&before, &settings);
         retention::confirm_settings(&args.target, &args.stream, &settings, less, args.yes).await?;
     }
-    // The version makes sure that a change which came between is not undone.
+    // Passing the version keeps a concurrent change from being overwritten.
     let row = Row::from(admin.update_stream(&args.stream, settings, now.version).await?);
     if !args.json {
         eprintln!("stream {} is now at version {}", row.name, row.version);
@@ -379,7 +379,7 @@ async fn update(args: Update) -> Outcome {
     print(&row, args.json)
 }
 
-/// Whether any region may keep less than before.
+/// Returns whether `after` lowers a retention limit in any region.
 pub fn keeps_less(before: &StreamSettings, after: &StreamSettings) -> bool {
     let bounds = |settings: &StreamSettings, region: Option<&String>| {
         let own =
@@ -472,7 +472,7 @@ fn print(row: &Row, as_json: bool) -> Outcome {
     output::line(format_args!("partitions:  {}", row.partitions))?;
     output::line(format_args!("retention:   {time}, size limit per lane: {size}"))?;
     for (region, own) in &row.region_retention {
-        // What it does not have of its own is as above.
+        // Print only the overridden limits; the others are the stream's.
         let time = own.retention_ms.map(|ms| retention::for_how_long(Some(ms)));
         let size = own
             .retention_bytes

@@ -1,4 +1,5 @@
-//! `meridian transaction`: Kafka transactions that block readers because their region is unreachable.
+//! Implements `meridian transaction`, which handles Kafka transactions that block readers because their region is
+//! unreachable.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use serde::Serialize;
 
 use crate::overview::Overview;
 
-/// The commands.
+/// Subcommands of `meridian transaction`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// List Kafka transactions that block readers or were skipped, including skipped transactions that were later
@@ -28,7 +29,7 @@ pub enum Command {
     Skip(Skip),
 }
 
-/// `transaction list`.
+/// Arguments for `transaction list`.
 #[derive(Debug, Args)]
 pub struct List {
     /// List only the transactions of streams with this name.
@@ -43,7 +44,7 @@ pub struct List {
     target: Target,
 }
 
-/// `transaction skip`.
+/// Arguments for `transaction skip`.
 #[derive(Debug, Args)]
 pub struct Skip {
     /// Name of the stream.
@@ -70,7 +71,7 @@ pub struct Skip {
     target: Target,
 }
 
-/// The option of `stream create` and `stream update`.
+/// The automatic skip option of `stream create` and `stream update`.
 #[derive(Debug, Args)]
 pub struct SkipSetting {
     /// How long a Kafka transaction from an unreachable region can block readers before it is skipped automatically
@@ -95,7 +96,7 @@ impl SkipSetting {
     }
 }
 
-/// A transaction in one partition, as it is printed.
+/// A transaction in one partition, as shown in text and JSON output.
 #[derive(Debug, PartialEq, Serialize)]
 pub struct TransactionRow {
     /// The region whose readers are affected.
@@ -104,13 +105,13 @@ pub struct TransactionRow {
     pub stream: String,
     pub partition: u32,
     pub origin: String,
-    /// Its events are among the offsets from `first` up to `next`.
+    /// The transaction's events lie within the offsets `first..next`.
     pub first: u64,
     pub next: u64,
     pub producer_id: i64,
-    /// stalled, skipped or committed.
+    /// One of `stalled`, `skipped` and `committed`.
     pub state: &'static str,
-    /// How long it has been in this state.
+    /// Time that the transaction has been in this state.
     pub age_ms: u64,
 }
 
@@ -136,7 +137,6 @@ impl TransactionRow {
     }
 }
 
-/// Runs one.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::List(args) => list(args).await,
@@ -246,7 +246,7 @@ fn page(rows: &[TransactionRow]) -> Page {
     table::page(&columns, rows.iter().map(cells))
 }
 
-/// Waits for a reader to end, and prints each transaction that stalls it on stderr.
+/// Awaits `reading`, and prints each transaction that stalls it to stderr.
 pub async fn reporting_stalls<T>(mut stalls: StalledTransactions, reading: impl Future<Output = T>) -> T {
     let mut reading = std::pin::pin!(reading);
     let mut printed: Vec<StalledTransaction> = Vec::new();
@@ -256,7 +256,8 @@ pub async fn reporting_stalls<T>(mut stalls: StalledTransactions, reading: impl 
             ended = &mut reading => Some(ended),
             Ok(()) = stalls.changed() => None,
         };
-        // Also at the end: the mark that ends `--until-caught-up` may be the first to name one.
+        // Check after the reader ends too, because the mark that ends `--until-caught-up` may be the first to report a
+        // stall.
         let stalled = stalls.borrow_and_update().clone();
         for new in stalled.iter().filter(|row| !printed.contains(row)) {
             eprintln!("meridian: {}", new.message);

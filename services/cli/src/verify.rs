@@ -1,4 +1,4 @@
-//! `meridian verify`: whether every region holds the same bytes of a stream.
+//! Implements `meridian verify`, which checks that every region stores the same bytes of a stream.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 const POLL: Duration = Duration::from_millis(500);
 
-/// `meridian verify`.
+/// Arguments for `meridian verify`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Name of the stream.
@@ -37,7 +37,6 @@ pub struct Args {
     target: Target,
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let regions = args.target.all(args.timeout).await?;
     let copies: Vec<RemoteCopy> = regions
@@ -68,7 +67,8 @@ pub async fn run(args: Args) -> Outcome {
     Ok(if report.agree { Exit::Ok } else { Exit::NotSo })
 }
 
-/// Waits until all copies end alike, or for as long as it may: to read them before that proves nothing new.
+/// Waits until all regions report the same end offsets, or until the deadline. Reading them earlier would prove nothing
+/// new.
 async fn until_alike(copies: &[RemoteCopy], until: Instant) {
     loop {
         tokio::time::sleep(POLL).await;
@@ -81,12 +81,12 @@ async fn until_alike(copies: &[RemoteCopy], until: Instant) {
 }
 
 fn ends(lanes: Vec<LaneExtent>) -> BTreeMap<Lane, Offset> {
-    // A region need not name a lane of which it holds nothing.
+    // A region may omit a lane for which it stores nothing.
     let held = lanes.into_iter().filter(|extent| extent.end > Offset::ZERO);
     held.map(|extent| (extent.lane, extent.end)).collect()
 }
 
-/// Whether time alone may make the copies agree.
+/// Returns whether waiting could make the regions agree, that is, whether no data differs or is damaged.
 fn may_heal(report: &Report) -> bool {
     report
         .lanes
@@ -95,7 +95,7 @@ fn may_heal(report: &Report) -> bool {
         .all(|copy| !matches!(copy.status, CopyStatus::Differs { .. } | CopyStatus::Damaged { .. }))
 }
 
-/// Where no region could be asked there is no answer, not even "no".
+/// Returns an error if no region responded, since that is not a failed verification.
 fn nothing_to_compare(report: &Report) -> Option<Failure> {
     if report.silent_regions() < report.regions.len() {
         return None;
@@ -115,7 +115,7 @@ fn nothing_to_compare(report: &Report) -> Option<Failure> {
     Some(Failure { exit, message: lines.join("\n") })
 }
 
-/// Prints a report for people.
+/// Prints a report as text.
 pub fn print(report: &Report) -> Result<(), Failure> {
     let regions: Vec<&str> = report.regions.iter().map(|region| region.region.as_str()).collect();
     let writers = Writers::of(report);
@@ -152,7 +152,7 @@ pub fn print(report: &Report) -> Result<(), Failure> {
     output::line(format_args!("{}: {}", report.stream, verdict(report)))
 }
 
-/// What the regions are called that wrote the lanes of a report. One that was restored wrote some before.
+/// The latest incarnation of each origin in a report, used to label lanes written before a restore.
 struct Writers<'a>(BTreeMap<&'a str, u16>);
 
 impl<'a> Writers<'a> {
@@ -171,7 +171,7 @@ impl<'a> Writers<'a> {
     }
 }
 
-/// What it comes to, in a few words: that some copies differ is another matter than that some are late.
+/// Summarises the report, distinguishing data that differs from mirrors that are only behind.
 fn verdict(report: &Report) -> String {
     if report.agree {
         let names: Vec<&str> = report.regions.iter().map(|region| region.region.as_str()).collect();
@@ -200,7 +200,7 @@ fn verdict(report: &Report) -> String {
     format!("cannot complete the verification: {why}; the data compared so far is identical")
 }
 
-/// Clauses about the events that only some regions still keep; empty if all keep the same.
+/// Describes the events that only some regions still retain. Empty if all regions retain the same events.
 fn dropped(report: &Report) -> String {
     let (mut by_region, mut kept) = (BTreeMap::<&str, u64>::new(), 0);
     for lane in &report.lanes {
@@ -220,7 +220,7 @@ fn dropped(report: &Report) -> String {
     clauses.concat()
 }
 
-/// That bytes differ is another matter than that they are late.
+/// Shows differing or damaged data as an error, and lag or unavailability as a warning.
 fn tone(copy: &CopyReport) -> Tone {
     match copy.status {
         CopyStatus::Ok => Tone::Well,
@@ -245,7 +245,8 @@ fn cell(copy: &CopyReport) -> String {
     }
 }
 
-/// What is wrong with a copy, in words; nothing for what was said of the whole region.
+/// Describes the problem with one region's data for a lane. Returns `None` if there is none or the whole region is
+/// unreachable.
 fn complaint(lane: &LaneReport, writer: &str, copy: &CopyReport) -> Option<String> {
     let place = format!("partition {} from {writer}: region {}", lane.partition, copy.region);
     let range = || format!("{}..{}", copy.start.unwrap_or_default(), copy.end.unwrap_or_default());

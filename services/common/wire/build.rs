@@ -1,4 +1,5 @@
-//! Compiles `proto/meridian/v1` without protoc, and keeps the descriptors, and those of what clients call for reflection.
+//! Compiles `proto/meridian/v1` without protoc. Writes two descriptor sets: a complete one, and one of the client
+//! services for reflection.
 
 use std::path::PathBuf;
 
@@ -19,7 +20,8 @@ const CLIENTS: [&str; 8] = [
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Asked at run time: a build folder shared by several checkouts may hold a script that another one compiled.
+    // Read the variable at run time: a target directory shared by several checkouts may contain a build script
+    // compiled in another one.
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
     let folder = root.join("meridian/v1");
     let mut files: Vec<PathBuf> =

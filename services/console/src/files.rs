@@ -1,4 +1,4 @@
-//! The embedded files, and how a browser is given them.
+//! Serves the embedded console assets, with gzip and ETag support.
 
 use bytes::Bytes;
 use http::header::{
@@ -7,7 +7,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
-/// What every answer to a page has: nothing is loaded from elsewhere, nothing inline runs, and no other site shows the console in a frame.
+/// Security headers for every page response. They forbid external resources, inline scripts and framing by other sites.
 pub const PAGE_HEADERS: [(HeaderName, HeaderValue); 4] = [
     (
         CONTENT_SECURITY_POLICY,
@@ -22,34 +22,34 @@ pub const PAGE_HEADERS: [(HeaderName, HeaderValue); 4] = [
 ];
 
 const INDEX: &str = "/index.html";
-/// Vite names what lies there after its content.
+/// Path prefix of the assets whose file names contain a content hash from Vite.
 const HASHED: &str = "/assets/";
 
-/// A file of the console.
+/// An embedded console asset.
 #[derive(Debug)]
 struct File {
     path: &'static str,
-    /// Of its content.
+    /// Content hash, used as the ETag.
     hash: &'static str,
     plain: &'static [u8],
-    /// None: it gets no smaller.
+    /// Compressed content, or `None` if gzip does not make the file smaller.
     gzip: Option<&'static [u8]>,
 }
 
 static FILES: &[File] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
-/// The answer to a GET.
+/// Returns the response to a GET request for `path`.
 pub fn page(path: &str, headers: &HeaderMap) -> Response<Bytes> {
     let mut answer = find(FILES, path, headers).map_or_else(missing, |file| file.give(headers));
     answer.headers_mut().extend(PAGE_HEADERS);
     answer
 }
 
-/// The file of a path. Pages that the console draws itself have none, and get the one that draws them.
+/// Returns the asset at `path`. Client-side routes have no asset of their own and fall back to `index.html`.
 fn find(files: &'static [File], path: &str, headers: &HeaderMap) -> Option<&'static File> {
     let named = |path: &str| files.iter().find(|file| file.path == path);
     let has_dot = path.rsplit('/').next().is_some_and(|name| name.contains('.'));
-    // Streams' names have dots, too: a browser that opens a page says that it takes one.
+    // Stream names can contain dots too, so also treat a request that accepts HTML as a page request.
     let is_page = !has_dot || lists(headers, ACCEPT).any(|kind| kind.starts_with("text/html"));
     named(path).or_else(|| named(INDEX).filter(|_| is_page && !path.starts_with(HASHED)))
 }
@@ -64,7 +64,7 @@ fn missing() -> Response<Bytes> {
 impl File {
     fn give(&self, headers: &HeaderMap) -> Response<Bytes> {
         let gzip = self.gzip.filter(|_| takes_gzip(headers));
-        // Each form of it has a tag of its own.
+        // Each encoding has its own ETag.
         let etag = format!("\"{}{}\"", self.hash, if gzip.is_some() { "-gzip" } else { "" });
         let is_known = lists(headers, IF_NONE_MATCH).any(|tag| tag.trim_start_matches("W/") == etag);
         let body = if is_known { &[][..] } else { gzip.unwrap_or(self.plain) };
@@ -100,7 +100,7 @@ impl File {
     }
 }
 
-/// What a header lists, over all its lines.
+/// Returns the comma-separated values of all headers called `name`.
 fn lists(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let lines = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
     lines.flat_map(|line| line.split(',')).map(str::trim)
@@ -156,7 +156,7 @@ mod tests {
             let of = |name: HeaderName| given.get(name).map(|value| value.to_str().unwrap());
             assert_eq!((answer.body().as_ref(), of(CONTENT_ENCODING)), (body, encoding), "{accepted}");
             assert!(of(CACHE_CONTROL).unwrap().contains("immutable"));
-            // Proxies that compress for themselves make the tag a weak one.
+            // A proxy that does its own compression turns the ETag into a weak one.
             let etag = format!("\"other\", W/{}", of(ETAG).unwrap());
             let again = script.give(&headers(&[(ACCEPT_ENCODING, accepted), (IF_NONE_MATCH, &etag)]));
             assert_eq!((again.status(), again.body().len()), (StatusCode::NOT_MODIFIED, 0));

@@ -1,6 +1,6 @@
-//! The console for browsers: its pages, and which requests are theirs and not another site's.
+//! Serves the web console's static assets and rejects cross-site requests.
 //!
-//! Flows in: the path and headers of a request. Flows out: a file, or a refusal. Must never know what a call does or who makes it.
+//! This crate looks only at a request's path and headers. It knows nothing about API calls or principals.
 
 mod files;
 mod own_requests;

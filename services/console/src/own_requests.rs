@@ -1,5 +1,7 @@
-//! Which requests come from the console's own pages. Any page that somebody has open can send requests to any address that their machine
-//! reaches, also to 127.0.0.1, and the browser adds the cookies.
+//! Protects the console against cross-site requests and DNS rebinding.
+//!
+//! Any page that is open in a browser can send requests to any address that the machine can reach, including 127.0.0.1,
+//! and the browser attaches its cookies.
 
 use std::net::IpAddr;
 
@@ -7,17 +9,19 @@ use http::header::{HOST, ORIGIN};
 use http::uri::Authority;
 use http::{HeaderMap, Request};
 
-/// What a node lets browsers do.
+/// Decides which browser requests a node accepts.
 #[derive(Clone, Debug)]
 pub struct OwnRequests {
-    /// Whether callers say who they are. Then the key or the session decides, and a page under another name has none.
+    /// Whether authentication is enabled. If it is, the API key or session decides access, and a page under another
+    /// host name has neither.
     pub asks_who_calls: bool,
-    /// Names that lead to the node, in lower case.
+    /// Trusted host names of this node, in lower case.
     pub hosts: Vec<String>,
 }
 
 impl OwnRequests {
-    /// Why a request is refused before anything looks at what it asks for. Pages say nothing of the node, and may be opened from anywhere.
+    /// Returns the reason to reject a request before it is routed, or `None` if it is allowed. Pages reveal nothing
+    /// about the node, so they are exempt from the cross-site check.
     pub fn refusal<B>(&self, request: &Request<B>, from: IpAddr, is_page: bool) -> Option<String> {
         if !self.asks_who_calls && !from.to_canonical().is_loopback() {
             let why = "authentication is disabled on this node, so its console accepts only local connections: set \
@@ -38,16 +42,16 @@ impl OwnRequests {
     }
 }
 
-/// The host that a request was sent to, with its port where it names one.
+/// Returns the host that a request was sent to, including the port if present.
 fn host<B>(request: &Request<B>) -> Option<&str> {
     let named = request.headers().get(HOST).and_then(|host| host.to_str().ok());
     named.or_else(|| request.uri().authority().map(Authority::as_str))
 }
 
-/// Whether a page of another site has sent a request. Programs that are no browser say nothing of a site.
+/// Returns whether a page of another site sent the request. Non-browser clients send no site headers, so they pass.
 fn is_of_another_site<B>(request: &Request<B>) -> bool {
     let text = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
-    // Over TLS and on loopback the browser says itself what it finds, and no proxy between changes that.
+    // Over TLS and on loopback, browsers set `Sec-Fetch-Site`, which proxies do not change.
     if let Some(site) = text("sec-fetch-site") {
         return !matches!(site, "same-origin" | "none");
     }
@@ -56,26 +60,29 @@ fn is_of_another_site<B>(request: &Request<B>) -> bool {
     from.is_none() || from != host(request)
 }
 
-/// Whether a name is one that nobody else can have lead here: somebody who owns a domain can have it mean 127.0.0.1 a moment after its
-/// page was loaded, and then the browser takes both for one site. `is_ours` knows names in lower case.
+/// Returns whether `host` is safe from DNS rebinding.
+///
+/// The owner of a domain can point it at 127.0.0.1 just after its page has loaded, and the browser then treats both as
+/// one site. `is_configured` receives names in lower case.
 fn is_known_host(host: &str, is_ours: impl Fn(&str) -> bool) -> bool {
     let Some(name) = name_of(host) else { return false };
     is_local(&name) || name.parse::<IpAddr>().is_ok() || is_ours(&name)
 }
 
-/// The cookies that a page can be given.
+/// The kind of session cookie that is safe for a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cookies {
-    /// Those that browsers never send in plain text.
+    /// `Secure` cookies, which browsers never send in plain text.
     Encrypted,
-    /// Others: the page came in plain text, and from this machine. Not every browser takes the former there.
+    /// Cookies without `Secure`, for a page served over plain HTTP on loopback. Some browsers reject `Secure` cookies
+    /// there.
     Local,
-    /// None: the page came in plain text from another machine, and whoever is between could read them.
+    /// No cookies. The page was served over plain HTTP from another machine, so an eavesdropper could read them.
     Unsafe,
 }
 
 impl Cookies {
-    /// By where a page came from that sends a request.
+    /// Chooses the mode from the request's `Origin` header.
     pub fn of(headers: &HeaderMap) -> Self {
         let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
         match origin.and_then(|origin| origin.strip_prefix("http://")) {
@@ -86,12 +93,12 @@ impl Cookies {
     }
 }
 
-/// Whether a host is this machine as it calls itself.
+/// Returns whether `host` is `localhost` or a loopback address.
 pub fn is_loopback(host: &str) -> bool {
     name_of(host).is_some_and(|name| is_local(&name))
 }
 
-/// A host's name or address without its port, in lower case.
+/// Returns the name or address in `host`, in lower case and without the port.
 fn name_of(host: &str) -> Option<String> {
     let authority: Authority = host.parse().ok()?;
     Some(authority.host().trim_matches(['[', ']']).to_ascii_lowercase())
@@ -123,7 +130,7 @@ mod tests {
             (vec![host, ("origin", "https://evil.example")], true),
             (vec![host, ("origin", "null")], true),
             (vec![("origin", "http://127.0.0.1:7601")], true),
-            // Behind a proxy that names another host.
+            // Behind a proxy that rewrites the `Host` header.
             (vec![host, ("origin", "https://console.example"), ("sec-fetch-site", "same-origin")], false),
             (vec![host, ("sec-fetch-site", "none")], false),
             (vec![host, ("sec-fetch-site", "same-site")], true),

@@ -1,7 +1,7 @@
-//! A CA of one's own in a folder, and the certificates that it makes for nodes, as `[tls]` of their `node.toml` names them.
+//! A private CA stored in a directory, which issues the certificates that `[tls]` in `node.toml` refers to.
 //!
-//! A certificate can be taken back as long as it is known. So the folder keeps a copy of each that was made, without its key, in
-//! `issued`, as `NAME.SERIAL.crt`: those that are made anew under a name take the place of the ones before.
+//! Revoking a certificate requires a copy of it, and reissuing under the same name overwrites the previous one. So
+//! every issued certificate is also archived, without its key, as `issued/NAME.SERIAL.crt`.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -12,31 +12,31 @@ use meridian_tls::{Authority, CertificateNames, NodeName, Subject, TlsError, Tls
 
 use crate::config::TlsSection;
 
-/// What files are called, before `.crt` and `.key`: the certificate of the client listener, that for other nodes, and the CA's.
+/// File stems (before `.crt` and `.key`) of the client listener's, the peer listener's and the CA's certificates.
 const CLIENT: &str = "client";
 const PEER: &str = "peer";
 const AUTHORITY: &str = "ca";
-/// Of the copies.
+/// Subdirectory with a copy of every issued certificate.
 const ISSUED: &str = "issued";
 
-/// A certificate that was made.
+/// The result of issuing a certificate.
 #[derive(Clone, Debug)]
 pub struct Made {
-    /// It, and its key.
+    /// Paths of the certificate and its key.
     pub files: TlsFiles,
-    /// The one before it in these files, where that is still good.
+    /// The certificate that was overwritten, if it is still valid.
     pub replaced: Option<CertificateNames>,
-    /// When its CA ends, and so it too, where that is sooner than was asked for.
+    /// The CA's expiry time, if it shortened the requested lifetime.
     pub cut_at: Option<SystemTime>,
 }
 
-/// The CA: `ca.crt`, its key, and `ca.crl` with what it has revoked.
+/// A CA directory: `ca.crt`, its key, and the revocation list `ca.crl`.
 pub struct AuthorityFolder {
     folder: PathBuf,
     authority: Authority,
 }
 
-/// Whether a CA's list that lies beside a certificate, or in the folder above, says that it was taken back.
+/// Whether a `ca.crl` in the certificate's directory, or in its parent, lists the certificate as revoked.
 pub fn is_revoked(file: &Path, certificate: &CertificateNames) -> bool {
     let lists = file.ancestors().skip(1).take(2).map(|folder| folder.join(AUTHORITY).with_extension("crl"));
     let mut lists = lists.filter_map(|list| std::fs::read_to_string(list).ok());
@@ -44,10 +44,10 @@ pub fn is_revoked(file: &Path, certificate: &CertificateNames) -> bool {
 }
 
 impl AuthorityFolder {
-    /// Makes a CA whose names are of `trust_domain`, and that has revoked nothing yet.
+    /// Creates a CA for `trust_domain`, with an empty revocation list.
     ///
     /// # Errors
-    /// The trust domain is none, or the disk's.
+    /// The trust domain is invalid, or the files cannot be written.
     pub fn found(folder: &Path, trust_domain: &str, lasting: Duration) -> Result<Self, TlsError> {
         let authority = Authority::new(trust_domain, Validity::lasting(lasting))?;
         std::fs::create_dir_all(folder).map_err(failed(folder))?;
@@ -57,47 +57,48 @@ impl AuthorityFolder {
         Ok(made)
     }
 
-    /// Opens one that is there.
+    /// Opens an existing CA.
     ///
     /// # Errors
-    /// A file is missing, open to others, or no good.
+    /// A file is missing, readable by other users, or malformed.
     pub fn open(folder: &Path) -> Result<Self, TlsError> {
         let file = |kind: &str| folder.join(AUTHORITY).with_extension(kind);
         Ok(Self { folder: folder.to_owned(), authority: Authority::read(&file("crt"), &file("key"))? })
     }
 
-    /// Whether one is there.
+    /// Whether `dir` contains a CA.
     pub fn is_there(folder: &Path) -> bool {
         folder.join(AUTHORITY).with_extension("crt").exists()
     }
 
-    /// The CA's own certificate, for all who are to trust it.
+    /// Path of the CA certificate, which nodes and clients must trust.
     pub fn certificate(&self) -> PathBuf {
         self.folder.join(AUTHORITY).with_extension("crt")
     }
 
-    /// What is revoked, for all nodes.
+    /// Path of the revocation list, which all nodes need.
     pub fn revoked(&self) -> PathBuf {
         self.folder.join(AUTHORITY).with_extension("crl")
     }
 
-    /// Where copies of all certificates are that it has made.
+    /// Directory with a copy of every issued certificate.
     pub fn issued(&self) -> PathBuf {
         self.folder.join(ISSUED)
     }
 
-    /// Makes a certificate and its key, as `NAME.crt` and `NAME.key` in its folder, and in the place of those that are there.
+    /// Issues a certificate and key as `NAME.crt` and `NAME.key` in the CA's directory, overwriting existing files.
     ///
     /// # Errors
-    /// The CA has expired, a name that no certificate can have, or the disk's.
+    /// The CA has expired, the subject is invalid, or the files cannot be written.
     pub fn issue(&self, subject: &Subject, lasting: Duration, name: &str) -> Result<Made, TlsError> {
         self.issue_into(subject, lasting, &self.folder, name, name)
     }
 
-    /// Makes a node's two certificates in the folder `into`; clients dial it at `hosts`. Both go by the name `node-ID`.
+    /// Issues a node's client and peer certificates into `target_dir`, and archives both as `node-ID`. `hosts` are the
+    /// names that clients connect to.
     ///
     /// # Errors
-    /// The CA has expired, a host that is none, or the disk's.
+    /// The CA has expired, a host is invalid, or the files cannot be written.
     pub fn issue_node(
         &self,
         node: NodeName,
@@ -121,7 +122,7 @@ impl AuthorityFolder {
         std::fs::create_dir_all(into).map_err(failed(into))?;
         let wanted = Validity::lasting(lasting);
         let issued = self.authority.issue(subject, wanted)?;
-        // Versions before this one have kept no copy.
+        // Archive the existing certificate first, because older releases did not.
         let before = into.join(format!("{file}.crt"));
         let replaced = match before.exists() && self.authority.has_issued(&before).unwrap_or(false) {
             true => Some(self.keep(&before, name)?),
@@ -137,7 +138,7 @@ impl AuthorityFolder {
         })
     }
 
-    /// Copies a certificate to those that were made under a name.
+    /// Copies a certificate to `issued/NAME.SERIAL.crt`.
     fn keep(&self, certificate: &Path, name: &str) -> Result<CertificateNames, TlsError> {
         let names = CertificateNames::of_file(certificate)?;
         let (folder, serial) = (self.issued(), bare(&names.serial_text()));
@@ -157,11 +158,11 @@ impl AuthorityFolder {
             && !Authority::has_revoked(&list, certificate).unwrap_or(false)
     }
 
-    /// Takes certificates back, each named by its file or its serial number, or all that were made under a name, such as `node-3` or
-    /// `service:billing`, and have not expired. Nodes that have the list know within seconds.
+    /// Revokes certificates. A selector is a file, a serial number, or a name such as `node-3` or `service:billing`,
+    /// which matches all unexpired certificates issued under it. Nodes reload the revocation list within seconds.
     ///
     /// # Errors
-    /// One is of another CA or of none, or a file cannot be read or written.
+    /// A certificate is unknown or was issued by another CA, or a file cannot be read or written.
     pub fn revoke(&self, which: &[PathBuf]) -> Result<Vec<CertificateNames>, TlsError> {
         let mut certificates = Vec::new();
         for which in which {
@@ -191,7 +192,7 @@ impl AuthorityFolder {
         Err(TlsError::Malformed { file: file.to_owned(), why })
     }
 
-    /// The certificates of a serial number, or of a name.
+    /// Finds the archived certificates that match a serial number or name.
     fn find(&self, which: &Path) -> Result<Vec<CertificateNames>, TlsError> {
         let text = which.to_string_lossy();
         let (serial, name) = (bare(&text), text.replacen(':', "-", 1));
@@ -227,7 +228,7 @@ impl AuthorityFolder {
     }
 }
 
-/// A serial number without what stands between its bytes.
+/// Converts a serial number to lower case and removes its colons.
 fn bare(serial: &str) -> String {
     serial.replace(':', "").to_ascii_lowercase()
 }
@@ -237,7 +238,7 @@ fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> TlsError {
     move |error| TlsError::Other(format!("{path}: {error}"))
 }
 
-/// What `[tls]` says of a node whose certificates lie in the folder `own`, and those of the CA in `authority`.
+/// Builds the `[tls]` section for a node whose certificates are in `node_dir` and whose CA files are in `ca_dir`.
 pub fn section(own: &Path, authority: &Path) -> TlsSection {
     let file = |folder: &Path, name: &str, kind: &str| Some(folder.join(name).with_extension(kind));
     TlsSection {
@@ -261,7 +262,7 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
-    /// The serial numbers that are taken back with this.
+    /// Revokes the matching certificates and returns their sorted serial numbers.
     fn revoked(ca: &AuthorityFolder, which: &str) -> Vec<String> {
         let mut serials: Vec<String> =
             ca.revoke(&[which.into()]).unwrap().iter().map(CertificateNames::serial_text).collect();
@@ -274,7 +275,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let ca = AuthorityFolder::found(folder.path(), "example.com", 10 * DAY).unwrap();
         let billing = Subject::Service("billing".into());
-        // The serial numbers of the new one, and of the one before it.
+        // Returns the serial numbers of the new and the replaced certificate.
         let issue = || {
             let made = ca.issue(&billing, DAY, "service-billing").unwrap();
             assert!(made.cut_at.is_none());
@@ -295,7 +296,7 @@ mod tests {
         let mut counted = copies.map(|copy| is_revoked(&copy, &CertificateNames::of_file(&copy).unwrap()));
         assert_eq!(counted.by_ref().filter(|revoked| *revoked).count(), 1, "whoever looks at one is told");
 
-        // One of before copies were kept, and all by their name.
+        // Revoking by name also covers a certificate that an older release did not archive.
         std::fs::remove_dir_all(ca.issued()).unwrap();
         let (third, replaced) = issue();
         assert_eq!(replaced.as_ref(), Some(&second));

@@ -1,7 +1,7 @@
 //! The connection limit and timeouts of the admin and peer listeners.
 //!
-//! Flows in: accepted TCP connections. Flows out: the same connections, which are closed when they stay idle or a new one needs their
-//! slot. A full listener closes its longest-idle connection, so a client that leaks connections cannot lock out health probes or peers.
+//! A connection is closed when it stays idle or a new one needs its slot. A full listener closes its longest-idle
+//! connection, so a client that leaks connections cannot lock out health probes or peers.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A connection that has completed its TLS handshake, or that speaks plain text.
+/// A plaintext connection, or one that has completed its TLS handshake.
 pub(crate) type Accepted = MaybeTlsStream<LimitedStream>;
 
 /// Keeps at most `limit` of the incoming connections open, and runs their TLS handshakes concurrently. `tls` logs the failed ones.
@@ -69,11 +69,11 @@ struct Table {
 }
 
 struct Slot {
-    /// None once the connection is closed.
+    /// `None` once the connection is closed.
     tcp: Option<TcpStream>,
     /// The task that waits for the socket, to be woken when it is closed.
     waker: Option<Waker>,
-    /// Number of live [`InUse`] guards.
+    /// Number of live [`InUseGuard`]s.
     in_use: usize,
     /// When the connection was accepted or last finished a request.
     idle_since: Instant,
@@ -149,7 +149,7 @@ impl Activity {
     }
 }
 
-/// See [`Activity::begin`].
+/// Marks a connection as in use until dropped. See [`Activity::begin`].
 pub(crate) struct InUse(Activity);
 
 impl Drop for InUse {

@@ -1,17 +1,17 @@
-//! The limit of open files.
+//! Raises and checks the open file limit at startup.
 //!
-//! Volume files, index tables and connections take one each. A node without any left cannot store what it
-//! acknowledged, and ends. So the limit is raised as far as possible, and checked at the start.
+//! Volume files, index tables and connections each use a descriptor. A node that runs out cannot store the events that
+//! it has acknowledged, and exits.
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 /// Descriptors needed besides client connections: volume files, the index's tables, links, and the minimum of [`admin_connections`]
 /// and [`peer_connections`].
 const OWN: u64 = 512;
-/// More than this is never asked for: some systems allow a billion.
+/// Cap on the requested limit, because some systems allow a billion.
 const MOST: u64 = 1 << 20;
 
-/// Too few files may be open.
+/// The open file limit is too low for the configuration.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the open file limit is {allowed}, but this node needs {needed}: raise the limit (`ulimit -n`, or \
@@ -22,10 +22,10 @@ pub struct DescriptorsError {
     needed: u64,
 }
 
-/// Raises the limit as far as it goes, and checks that so many connections fit under it beside the node's own files.
+/// Raises the open file limit as far as possible.
 ///
 /// # Errors
-/// They do not.
+/// The limit is still too low for `connections` plus the node's own files.
 pub fn reserve(connections: usize) -> Result<(), DescriptorsError> {
     let needed = OWN + connections as u64;
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return Ok(()) };

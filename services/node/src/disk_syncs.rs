@@ -1,7 +1,7 @@
-//! How long the disk takes to sync, as in the last minutes.
+//! Tracks the disk's sync latency over the last few minutes.
 //!
-//! Flows in: how long the volume's rounds took. Flows out: what most of them took, and the slowest. Where there were few, small writes
-//! to a file beside the volume tell, if somebody wants to know. Must never touch the volume.
+//! Samples come from the volume's rounds. If there are too few, the disk is probed on request with small writes to a
+//! temporary file. The volume itself is never touched.
 
 use std::fs::File;
 use std::io;
@@ -13,25 +13,24 @@ use hdrhistogram::Histogram;
 use meridian_wire::v1;
 use parking_lot::Mutex;
 
-/// What is older than twice this is forgotten.
+/// Samples older than twice this interval are discarded.
 const TURNED_AFTER: Duration = Duration::from_secs(5 * 60);
-/// The slowest of fewer say little.
+/// With fewer samples, the 99th percentile is not meaningful.
 const ENOUGH: u64 = 50;
-/// A measurement ends after so long.
 const MEASURED_WITHIN: Duration = Duration::from_secs(2);
-/// What is written before each sync.
+/// Bytes written before each probe sync.
 const BLOCK: usize = 4096;
-/// In microseconds: what took longer counts as this.
+/// Longer syncs are recorded as this value.
 const LONGEST: u64 = 60_000_000;
 
-/// See the module.
+/// Recent disk sync latencies.
 #[derive(Default)]
 pub(crate) struct DiskSyncs {
     looks: Mutex<Looks>,
     measuring: Mutex<()>,
 }
 
-/// Of two stretches of time, the later of which goes on.
+/// The samples of the current and the previous period.
 struct Looks {
     turned: Instant,
     now: Stretch,
@@ -46,9 +45,9 @@ struct Stretch {
 
 impl Default for Stretch {
     fn default() -> Self {
-        // Two digits: that is near enough, and takes 10 KiB.
+        // Two significant digits are precise enough, and use 10 KiB.
         let took = Histogram::new_with_bounds(1, LONGEST, 2);
-        Self { took: took.unwrap_or_else(|_| unreachable!("the bounds are good")), is_measured: false }
+        Self { took: took.unwrap_or_else(|_| unreachable!("the histogram bounds are valid")), is_measured: false }
     }
 }
 
@@ -78,7 +77,7 @@ impl Looks {
     fn tell(&mut self, now: Instant) -> Option<v1::DiskSyncs> {
         self.turn(now);
         let mut all = self.now.took.clone();
-        // Both have the same bounds.
+        // This cannot fail, because both histograms have the same bounds.
         let _ = all.add(&self.before.took);
         (!all.is_empty()).then(|| v1::DiskSyncs {
             count: all.len(),
@@ -90,28 +89,29 @@ impl Looks {
 }
 
 impl DiskSyncs {
-    /// Notes a sync of the volume.
+    /// Records the latency of one volume sync.
     pub fn note(&self, took: Duration) {
         self.looks.lock().note(Instant::now(), took, false);
     }
 
-    /// What is known; none: nothing was synced lately.
+    /// Returns the median and 99th percentile, or `None` if there were no recent syncs.
     pub fn tell(&self) -> Option<v1::DiskSyncs> {
         self.looks.lock().tell(Instant::now())
     }
 
-    /// Has small writes synced in a folder, unless enough is known. Blocks for some seconds at most.
+    /// Probes the disk with small synced writes in `dir`, unless there are enough samples. Blocks for a few seconds at
+    /// most.
     ///
     /// # Errors
-    /// The disk's.
+    /// A write or sync fails.
     pub fn measure(&self, folder: &Path) -> io::Result<()> {
-        // Whoever asks meanwhile gets what this comes to.
+        // Concurrent callers wait, and then reuse this probe's samples.
         let _alone = self.measuring.lock();
         let known = self.tell().map_or(0, |known| known.count);
         if known >= ENOUGH {
             return Ok(());
         }
-        // It has no name, so nothing is left of it whatever happens.
+        // The file is unnamed, so nothing is left behind even after a crash.
         let file = tempfile::tempfile_in(folder)?;
         sync(&file)?;
         let begun = Instant::now();
@@ -126,7 +126,7 @@ impl DiskSyncs {
     }
 }
 
-/// Writes a block in the place of the one before it, as the volume's files have their room before they are written.
+/// Overwrites one block and times the sync. Overwriting matches the volume, whose files are preallocated.
 fn sync(file: &File) -> io::Result<Duration> {
     file.write_all_at(&[0x5a; BLOCK], 0)?;
     let begun = Instant::now();
@@ -168,7 +168,7 @@ mod tests {
 
         let busy = DiskSyncs::default();
         (0..ENOUGH).for_each(|_| busy.note(Duration::from_millis(1)));
-        busy.measure(Path::new("nowhere")).expect("the volume tells enough");
+        busy.measure(Path::new("nowhere")).expect("no probe is needed with enough samples");
         assert!(!busy.tell().unwrap().measured);
         assert!(DiskSyncs::default().measure(Path::new("nowhere")).is_err());
     }

@@ -1,13 +1,13 @@
-//! Ends the process at once, where going on could break a guarantee.
+//! Aborts the process when continuing could break a guarantee.
 
-/// Ends the process.
+/// Logs the error and aborts the process.
 pub(crate) fn fatal(what: &str) -> ! {
     tracing::error!(what, "fatal error: aborting the process");
     std::process::abort()
 }
 
-/// Makes a panic in any thread end the process, after it was printed. A task that panics has broken an invariant; if
-/// only the task ended, its shard would be silent while the node looks alive.
+/// Makes a panic in any thread abort the process after the message is printed. A panic means a broken invariant. If
+/// only the task exited, its shard would stop responding while the node appeared healthy.
 pub fn abort_on_panic() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

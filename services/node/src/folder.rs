@@ -1,7 +1,7 @@
-//! A node's data folder: where things lie in it, how it becomes a node's, and how a node takes it.
+//! The layout, formatting and locking of a node's data directory.
 //!
-//! Must never make an identity by itself: only [`format`] does, and only in an empty folder. A folder that is empty under
-//! a known node id is a lost disk, and to fill it silently would forget what the node had acknowledged. The same goes for its parts.
+//! Only [`format`] creates an identity, and only in an empty directory. An empty directory for a known node id means a
+//! lost disk, and silently reinitialising it would lose acknowledged data. The same applies to each subdirectory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,15 +17,14 @@ use crate::config::NodeConfig;
 use crate::lock::{FolderLock, LockError};
 use crate::owner_key;
 
-/// What to do without what a Raft group has on the disk.
+/// Recovery advice for a Raft group whose directory is missing.
 const WITHOUT_GROUP: &str = "Restore the directory exactly as it was when the node last stopped; an older backup is not safe. If you \
  cannot restore it, add a node with a new id, and keep this data directory until the new node has all \
  events";
 
-/// A part of a data folder that is gone, while others are there.
+/// A subdirectory that is missing from an otherwise populated data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LostPart {
-    /// The volume.
     #[error(
         "the `volume` directory is missing or empty. This directory stores all of the node's events. If \
          the directory is on a separate disk, mount the disk. If the directory was moved, move it back. \
@@ -47,10 +46,10 @@ pub enum LostPart {
     Placement,
 }
 
-/// Why a data folder is refused.
+/// An error from opening or formatting a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
-    /// Nothing of a node in it.
+    /// The directory contains no node data.
     #[error(
         "{}: this directory contains no node data. If this is the cluster's first start, run `meridian \
          format --config {}`. If node {node} lost its disk, it must rejoin as a new node: give it a new \
@@ -59,42 +58,34 @@ pub enum FolderError {
         config.display()
     )]
     Unformatted {
-        /// Which folder.
         folder: PathBuf,
-        /// The configuration that names it.
+        /// Path of the node's configuration file.
         config: PathBuf,
-        /// The node that it names.
         node: NodeId,
     },
-    /// A part of it is gone.
+    /// A required subdirectory is missing.
     #[error("{}: {part}", folder.display())]
     Lost {
-        /// Which folder.
         folder: PathBuf,
-        /// Which part.
         part: LostPart,
     },
-    /// Something else about its identity.
+    /// The disk identity is unreadable or does not match the configuration.
     #[error("{}: {source}", folder.display())]
     Identity {
-        /// Which folder.
         folder: PathBuf,
-        /// What.
         source: IdentityError,
     },
-    /// Its node is no part of the cluster any more.
+    /// The node was removed from its cluster.
     #[error(
         "{}: node {node} was permanently removed from its cluster; delete this directory, and use a new \
          id for a new node",
         folder.display()
     )]
     Removed {
-        /// Which folder.
         folder: PathBuf,
-        /// Whose.
         node: NodeId,
     },
-    /// Its node belongs to a second founding of its cluster.
+    /// The node belongs to a second bootstrap of its cluster (split brain).
     #[error(
         "{}: split brain: this node stopped because an earlier cluster with the same UUID exists. To \
          start this node anyway, stop or isolate all nodes of the earlier cluster, and delete {}",
@@ -102,50 +93,43 @@ pub enum FolderError {
         folder.join(SUPERSEDED).display()
     )]
     Superseded {
-        /// Path of the folder.
         folder: PathBuf,
     },
-    /// There is something in a folder that is to be formatted.
+    /// The directory to be formatted is not empty.
     #[error("{} is not empty and may contain another node's data; use an empty directory for a new node", folder.display())]
     NotEmpty {
-        /// Which folder.
         folder: PathBuf,
     },
-    /// Another process has it.
+    /// The directory cannot be locked.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// The disk fails.
     #[error("{}: {source}", folder.display())]
     Io {
-        /// Which folder.
         folder: PathBuf,
-        /// Why.
         source: io::Error,
     },
 }
 
-/// Where things lie in a node's data folder.
+/// The paths in a node's data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// The folder itself.
+    /// The data directory itself.
     pub root: PathBuf,
-    /// The volume: the truth.
+    /// The volume, which is the source of truth.
     pub volume: PathBuf,
-    /// The index: derived from the volume.
+    /// The index, which is derived from the volume.
     pub index: PathBuf,
     /// The catalog's Raft log and state.
     pub catalog: PathBuf,
-    /// The same of the region's placement.
+    /// The Raft log and state of the region's placement.
     pub placement: PathBuf,
 }
 
 impl Layout {
-    /// Of a configuration.
     pub fn of(config: &NodeConfig) -> Self {
         Self::at(config.data_dir())
     }
 
-    /// Of a node's folder.
     pub fn at(root: PathBuf) -> Self {
         let at = |name| root.join(name);
         Self {
@@ -157,7 +141,8 @@ impl Layout {
         }
     }
 
-    /// The placement of an incarnation of the region. What an earlier one decided stays as it was.
+    /// The placement directory for one incarnation of the region. Each has its own, so that earlier ones stay
+    /// unchanged.
     pub fn placement_of(&self, incarnation: Incarnation) -> PathBuf {
         match incarnation.0 {
             1 => self.placement.clone(),
@@ -166,32 +151,29 @@ impl Layout {
     }
 }
 
-/// The name of the lock file in a node's data folder.
 const LOCK: &str = "node.lock";
-/// There once the node has been told that it was removed.
+/// Marker file that exists once the node has learnt of its removal.
 const REMOVED: &str = "removed";
-/// Exists once the node has met an earlier founding of its cluster.
+/// Marker file that exists once the node has discovered an earlier bootstrap of its cluster.
 const SUPERSEDED: &str = "superseded";
-/// What an index is called while it is removed.
+/// Temporary name of an index that is being deleted.
 const DISCARDED: &str = "index.discarded";
 
-/// A node's data folder, taken: nobody else can have it while this lives.
+/// A node's data directory, exclusively locked until this value is dropped.
 pub struct Folder {
-    /// Where things lie.
     pub layout: Layout,
-    /// Whose it is.
+    /// The cluster, node and disk that the directory belongs to.
     pub identity: DiskIdentity,
-    /// The volume's folder.
+    /// Access to the volume's directory.
     pub disk: Arc<dyn Disk>,
     _lock: FolderLock,
 }
 
 impl Folder {
-    /// Takes the folder of a node that is about to start.
+    /// Locks and validates the data directory of a node that is about to start. Writes only lock files.
     ///
     /// # Errors
-    /// It is not formatted, a part of it is gone, it is another node's, a newer version wrote it, or another process has it. Nothing
-    /// but lock files is written.
+    /// The directory is unformatted, incomplete, another node's, from a newer release, or locked by another process.
     pub fn take(config: &NodeConfig) -> Result<Self, FolderError> {
         let layout = Layout::of(config);
         if is_removed(&layout.root) {
@@ -215,10 +197,10 @@ impl Folder {
 }
 
 impl Folder {
-    /// Removes the index, so that the next start makes it anew. Whether there was one.
+    /// Deletes the index so that the next start rebuilds it. Returns whether there was an index.
     ///
     /// # Errors
-    /// The disk fails.
+    /// An I/O operation fails.
     pub fn discard_index(&self) -> Result<bool, FolderError> {
         let (index, aside) = (&self.layout.index, self.layout.root.join(DISCARDED));
         if aside.exists() {
@@ -227,7 +209,7 @@ impl Folder {
         if !index.exists() {
             return Ok(false);
         }
-        // First out of its place: half of an index would be taken for a damaged one.
+        // Rename first, because a partly deleted index would look damaged.
         std::fs::rename(index, &aside).map_err(io(index))?;
         std::fs::File::open(&self.layout.root)
             .and_then(|root| root.sync_all())
@@ -236,10 +218,10 @@ impl Folder {
         Ok(true)
     }
 
-    /// Notes that the cluster has removed the node, which is for ever: nobody has to be asked again.
+    /// Records the node's permanent removal, so that later starts fail without contacting the cluster.
     ///
     /// # Errors
-    /// The disk fails.
+    /// The marker file cannot be written.
     pub fn note_removed(&self) -> io::Result<()> {
         let text = format!(
             "Node {} was removed from its cluster. This directory can be deleted.\n",
@@ -248,19 +230,19 @@ impl Folder {
         replace(&self.layout.root.join(REMOVED), text.as_bytes(), Readers::All)
     }
 
-    /// Records that the node met an earlier founding of its cluster, so that a restart does not serve again.
+    /// Records that the node discovered an earlier bootstrap of its cluster, so that it does not serve after a restart.
     ///
     /// # Errors
-    /// The disk fails.
+    /// The marker file cannot be written.
     pub fn note_superseded(&self) -> io::Result<()> {
         let text = "An earlier cluster with the same UUID exists. This node will not start while this file exists.\n";
         replace(&self.layout.root.join(SUPERSEDED), text.as_bytes(), Readers::All)
     }
 
-    /// Refuses a folder in which [`Folder::note_superseded`] was called.
+    /// Rejects a directory on which [`DataDir::mark_superseded`] was called.
     ///
     /// # Errors
-    /// [`FolderError::Superseded`].
+    /// [`DataDirError::Superseded`].
     pub fn check_not_superseded(&self) -> Result<(), FolderError> {
         if self.layout.root.join(SUPERSEDED).exists() {
             return Err(FolderError::Superseded { folder: self.layout.root.clone() });
@@ -269,28 +251,28 @@ impl Folder {
     }
 }
 
-/// Whether the node of a data folder knows that it was removed.
+/// Whether the data directory is marked as belonging to a removed node.
 pub fn is_removed(folder: &Path) -> bool {
     folder.join(REMOVED).exists()
 }
 
-/// The process that has a data folder, if any does. Nothing is taken or written.
+/// Describes the process that has locked the data directory, if any. Writes nothing.
 ///
 /// # Errors
-/// The disk fails.
+/// The lock file cannot be read.
 pub fn holder(folder: &Path) -> Result<Option<String>, LockError> {
     FolderLock::holder(folder, LOCK)
 }
 
-/// Whether a folder is that of a node, formatted or with its configuration.
+/// Whether `dir` contains a node's configuration, lock file or volume.
 pub fn is_of_node(folder: &Path) -> bool {
     ["node.toml", LOCK, "volume"].iter().any(|name| folder.join(name).exists())
 }
 
-/// The folders beside the volume that have something in them, by name.
+/// The sorted names of the non-empty index, catalog and placement directories.
 ///
 /// # Errors
-/// The disk fails, or this user may not read them.
+/// The directories cannot be read.
 pub fn parts_beside_volume(root: &Path) -> io::Result<Vec<String>> {
     let entries = match std::fs::read_dir(root) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -299,9 +281,9 @@ pub fn parts_beside_volume(root: &Path) -> io::Result<Vec<String>> {
     let mut parts = Vec::new();
     for entry in entries {
         let entry = entry?;
-        // A name that is not UTF-8 is none of ours.
+        // The node creates only UTF-8 names.
         let Ok(name) = entry.file_name().into_string() else { continue };
-        // Each incarnation of the region has a placement.
+        // Each incarnation of the region has its own placement directory.
         let is_part = name == "index" || name == "catalog" || name.starts_with("placement");
         if is_part && entry.path().is_dir() && !is_empty(&entry.path())? {
             parts.push(name);
@@ -311,18 +293,19 @@ pub fn parts_beside_volume(root: &Path) -> io::Result<Vec<String>> {
     Ok(parts)
 }
 
-/// Whether the node was in its cluster and region: it makes no volume file before.
+/// Whether the node has joined its cluster and region. It creates no volume files before then.
 ///
 /// # Errors
-/// The disk fails.
+/// The volume's directory cannot be listed.
 pub fn has_joined(volume: &dyn Disk) -> io::Result<bool> {
     Ok(volume.list()?.iter().any(|name| file_number(name).is_some()))
 }
 
-/// The Raft groups that the node was in, and of which nothing is there. A start would make them anew, and forget how it has voted.
+/// Returns the Raft groups that the node had joined but whose data is missing. Starting would recreate them and lose
+/// the node's votes.
 ///
 /// # Errors
-/// The disk fails.
+/// The directories cannot be read.
 pub fn lost_groups(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostPart>> {
     if !has_joined(volume)? {
         return Ok(Vec::new());
@@ -333,10 +316,10 @@ pub fn lost_groups(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostPart>> 
     Ok(groups.into_iter().map(|(group, _)| group).collect())
 }
 
-/// Whose the folder is, without taking it: its node may be running.
+/// Reads the disk identity without locking, so the node may be running.
 ///
 /// # Errors
-/// It is not formatted, its volume is gone, or it is another node's.
+/// The directory is unformatted, has lost its volume, or belongs to another node.
 pub fn identity(config: &NodeConfig) -> Result<DiskIdentity, FolderError> {
     let layout = Layout::of(config);
     let found =
@@ -348,11 +331,11 @@ pub fn identity(config: &NodeConfig) -> Result<DiskIdentity, FolderError> {
     }
 }
 
-/// Makes the data folder of a new node. Only formatted nodes take part in a cluster's first start. Where callers must say who they
-/// are, a founder's has the key of the first owner.
+/// Initialises a new node's data directory. Only formatted nodes can bootstrap a cluster. If authentication is
+/// required, a founder also gets the first owner key.
 ///
 /// # Errors
-/// The folder has anything of a node's, or the disk fails.
+/// The directory already contains node data, or an I/O operation fails.
 pub fn format(config: &NodeConfig) -> Result<DiskIdentity, FolderError> {
     let layout = Layout::of(config);
     let parts = parts_beside_volume(&layout.root).map_err(io(&layout.root))?;
@@ -372,10 +355,10 @@ pub fn format(config: &NodeConfig) -> Result<DiskIdentity, FolderError> {
     Ok(identity)
 }
 
-/// Whether [`format`] was here.
+/// Whether the directory has been initialised by [`format`].
 ///
 /// # Errors
-/// The folder is another node's, damaged, in use, a part of it is gone, or the disk fails.
+/// The directory is another node's, damaged, in use or incomplete, or an I/O operation fails.
 pub fn is_formatted(config: &NodeConfig) -> Result<bool, FolderError> {
     match Folder::take(config) {
         Ok(_) => Ok(true),
@@ -390,7 +373,7 @@ fn take(layout: &Layout) -> Result<(FolderLock, RealDisk), FolderError> {
     Ok((lock, disk))
 }
 
-/// Why a folder is refused that has no volume: it never had one, or has lost it.
+/// The error for a directory without a volume, which distinguishes an unformatted directory from a lost volume.
 fn without_volume(config: &NodeConfig, layout: &Layout) -> FolderError {
     let folder = layout.root.clone();
     match parts_beside_volume(&folder) {
@@ -464,7 +447,7 @@ mod tests {
         assert!(matches!(format(&config), Err(FolderError::NotEmpty { .. })), "it would never start");
     }
 
-    /// The folder of a node that has served: something is in each part of it.
+    /// Creates the data directory of a node that has served, with a file in each subdirectory.
     fn used(config: &NodeConfig) -> Layout {
         format(config).unwrap();
         let layout = Layout::of(config);
@@ -491,7 +474,7 @@ mod tests {
                     std::fs::remove_dir_all(dir.path().join(part)).unwrap();
                 }
             }
-            // As where the disk that belongs there is not mounted.
+            // An empty `volume` directory simulates an unmounted disk.
             for is_there in [false, true] {
                 if is_there {
                     std::fs::create_dir(&layout.volume).unwrap();
@@ -528,7 +511,7 @@ mod tests {
             let error = Folder::take(&config).err().unwrap();
             assert!(matches!(error, FolderError::Lost { part: found, .. } if found == part), "{error}");
             assert!(error.to_string().contains(name), "{error}");
-            // One that has not joined its cluster yet has none.
+            // A node that has not joined its cluster yet has no Raft data to lose.
             std::fs::remove_file(layout.volume.join(meridian_storage::volume::file_name(1))).unwrap();
             assert!(Folder::take(&config).is_ok());
         }

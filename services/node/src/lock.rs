@@ -1,45 +1,41 @@
-//! One process a folder.
+//! An exclusive lock on a directory.
 //!
-//! The lock is the operating system's: it ends with its holder, kill -9 included. The file's content, the holder's
-//! process id, is for error messages only.
+//! The operating system releases the lock when its holder exits, even on SIGKILL. The lock file contains the holder's
+//! process id, which is used only in error messages.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
-/// Why a folder cannot be had.
+/// An error from locking a directory.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error("{} is in use by {holder}: stop that process first, or use another directory", folder.display())]
     InUse {
-        /// Which folder.
         folder: PathBuf,
-        /// Who has it, as far as is known.
+        /// A description of the holder, with its process id if known.
         holder: String,
     },
-    /// The disk fails.
     #[error("cannot lock {}: {source}", folder.display())]
     Io {
-        /// Which folder.
         folder: PathBuf,
-        /// Why.
         source: io::Error,
     },
 }
 
-/// Holds a folder until it is dropped.
+/// Locks a directory until dropped.
 #[derive(Debug)]
 pub struct FolderLock {
-    // Held for its lock alone.
+    // Kept open only to hold the lock.
     file: File,
 }
 
 impl FolderLock {
-    /// Takes `folder`, which must exist, by its lock file `name`.
+    /// Locks the existing directory `dir`, using the lock file `name`.
     ///
     /// # Errors
-    /// Another process (or another part of this one) has it, or the disk fails.
+    /// The lock is already held, possibly by this process, or an I/O operation fails.
     pub fn acquire(folder: &Path, name: &str) -> Result<Self, LockError> {
         let io = |source| LockError::Io { folder: folder.to_owned(), source };
         let path = folder.join(name);
@@ -58,10 +54,10 @@ impl FolderLock {
         Ok(Self { file })
     }
 
-    /// Who has `folder`, if anybody does. Nothing is made or written.
+    /// Describes the lock's holder, if there is one. Creates and writes nothing.
     ///
     /// # Errors
-    /// The disk fails.
+    /// An I/O operation fails.
     pub fn holder(folder: &Path, name: &str) -> Result<Option<String>, LockError> {
         let io = |source| LockError::Io { folder: folder.to_owned(), source };
         let file = match File::open(folder.join(name)) {
@@ -70,7 +66,7 @@ impl FolderLock {
             Err(error) => return Err(io(error)),
         };
         match file.try_lock_shared() {
-            // Let go at once: whoever wants it at this very moment is refused.
+            // Unlock immediately, because a concurrent `acquire` fails while this shared lock is held.
             Ok(()) => file.unlock().map(|()| None).map_err(io),
             Err(TryLockError::WouldBlock) => Ok(Some(named(file))),
             Err(TryLockError::Error(error)) => Err(io(error)),
@@ -78,7 +74,7 @@ impl FolderLock {
     }
 }
 
-/// The holder, as its lock file says.
+/// Describes the holder from the process id in the lock file.
 fn named(file: File) -> String {
     let mut pid = String::new();
     let is_named = file.take(32).read_to_string(&mut pid).is_ok() && !pid.trim().is_empty();
@@ -87,7 +83,7 @@ fn named(file: File) -> String {
 
 impl Drop for FolderLock {
     fn drop(&mut self) {
-        // To close the file is not enough: a child that is being forked has it too, until it becomes another program.
+        // Closing the file is not enough, because a forked child shares it until it calls `exec`.
         let _ = self.file.unlock();
     }
 }

@@ -1,4 +1,4 @@
-//! Logging: to stderr, as text or JSON.
+//! Sets up logging to stderr, as text or JSON.
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -7,32 +7,30 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::config::{LogFormat, LogSection, check_level, known_parts, unknown_targets};
 use crate::recent_trouble::RecentTrouble;
 
-/// Why logging cannot start.
+/// An error from initialising logging.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// A level that is none.
     #[error("log.level: {0}")]
     Level(String),
-    /// A second start in one process.
     #[error("logging is already initialised: {0}")]
     Twice(String),
 }
 
-/// Starts logging, once a process.
+/// Initialises logging. Call this once per process.
 ///
 /// # Errors
-/// The level is none, or logging was started already.
+/// The level is invalid, or logging is already initialised.
 pub fn init(log: &LogSection) -> Result<(), LogError> {
     check_level(&log.level).map_err(LogError::Level)?;
-    // A plain level is ours; openraft repeats each failed heartbeat twice a second, and our own lines say that a region
-    // is gone. Whoever names it in `log.level` gets it.
+    // Limit openraft to errors unless `log.level` names it. It logs each failed heartbeat twice a second, and the node
+    // reports unreachable regions itself.
     let directives = if log.level.contains("openraft") {
         log.level.clone()
     } else {
         format!("{},openraft=error", log.level)
     };
     let unknown = unknown_targets(&log.level);
-    // The word about it is heard whatever else is.
+    // Make sure that the warning about unknown targets is not filtered out.
     let directives =
         if unknown.is_empty() { directives } else { format!("{directives},{}=warn", module_path!()) };
     let filter = EnvFilter::try_new(&directives).map_err(|error| LogError::Level(error.to_string()))?;

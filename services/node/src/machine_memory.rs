@@ -1,10 +1,10 @@
-//! How much memory there is for this process: its machine's, or what its control groups leave it.
+//! Determines the memory available to this process, from the machine's total and its cgroup limits.
 
 use std::path::Path;
 
 use crate::process::bytes_of;
 
-/// In bytes. None: the system does not say.
+/// Returns the available memory in bytes, or `None` if the system does not report it.
 pub(crate) fn available() -> Option<u64> {
     least(&|file| std::fs::read_to_string(file).ok())
 }
@@ -12,13 +12,13 @@ pub(crate) fn available() -> Option<u64> {
 fn least(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| bytes_of(&text, "MemTotal:"));
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    // Control groups of version 2 are one tree; a group cannot have more than those above it.
+    // With cgroup v2, the limits of all ancestor groups also apply.
     let own = groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
     let folders = Path::new(own).ancestors().map(|folder| Path::new("/sys/fs/cgroup").join(folder));
     let limits = folders.map(|folder| folder.join("memory.max"));
-    // Of version 1, as a container sees its own.
+    // The cgroup v1 limit, as seen from inside a container.
     let limits = limits.chain(["/sys/fs/cgroup/memory/memory.limit_in_bytes".into()]);
-    // Where there is no limit it says `max`.
+    // An unlimited group contains `max`, which does not parse and is skipped.
     limits.filter_map(|file| read(&file)?.trim().parse().ok()).chain(machine).min()
 }
 

@@ -1,7 +1,8 @@
-//! An owner's API key in a founder's data folder: how a cluster gets its first owner, and another one when the last is lost.
+//! Registers an owner API key from a founder's data directory. This gives a cluster its first owner, or a new one if
+//! all owner keys are lost.
 //!
-//! Whoever can write a founder's data folder could change all that it holds, so it is asked for nothing else. Every region sees the
-//! new key in its list.
+//! Write access to the directory is the only authorization, because it already allows changing all of the node's data.
+//! The new key is listed in every region.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,37 +15,36 @@ use meridian_gateway::Gateway;
 
 use crate::config::NodeConfig;
 
-/// For whoever is to be the owner.
+/// The file from which the operator reads the key.
 const KEY: &str = "owner.key";
-/// The same, until the catalog has taken it up.
+/// A copy of the key, which is deleted once the catalog has registered it.
 const WAITING: &str = "owner.key.waiting";
-/// Whom the key speaks for.
 const OWNER: &str = "user:owner";
-/// How often it is looked for a key that was made while the node runs.
+/// Interval between checks for a key created while the node is running.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Where the key is that [`make`] makes.
+/// Path of the key that [`create`] writes.
 pub fn path(config: &NodeConfig) -> PathBuf {
     config.data_dir().join(KEY)
 }
 
-/// Makes an owner's key, in a file that only this user can read. The node takes it to the catalog at its next start, or within
-/// seconds if it runs.
+/// Creates an owner key in a file that only the current user can read. The node registers it at its next start, or
+/// within seconds if it is running.
 ///
 /// # Errors
-/// The disk's.
+/// The files cannot be written.
 pub fn make(config: &NodeConfig) -> io::Result<()> {
     let line = format!("{}\n", ApiKey::new(KeyId(rand::random()), rand::random()).reveal());
     replace(&path(config), line.as_bytes(), Readers::Owner)?;
     replace(&config.data_dir().join(WAITING), line.as_bytes(), Readers::Owner)
 }
 
-/// Whether the catalog has not taken the last key up yet.
+/// Whether a key is still waiting to be registered in the catalog.
 pub fn is_waiting(config: &NodeConfig) -> bool {
     config.data_dir().join(WAITING).exists()
 }
 
-/// Takes a key that waits to the catalog.
+/// Registers the pending key in the catalog, if there is one.
 pub(crate) async fn admit(config: &NodeConfig, gateway: &Gateway) {
     let waiting = config.data_dir().join(WAITING);
     let Ok(text) = fs::read_to_string(&waiting) else { return };
@@ -63,7 +63,7 @@ pub(crate) async fn admit(config: &NodeConfig, gateway: &Gateway) {
     }
 }
 
-/// The same for keys that are made while the node runs.
+/// Periodically registers keys created while the node is running. Returns immediately unless the node is a founder.
 pub(crate) async fn keep_admitting(config: &NodeConfig, gateway: &Gateway) {
     while config.is_founder() {
         tokio::time::sleep(LOOK_EVERY).await;

@@ -1,10 +1,12 @@
-//! Connections to the other nodes: one channel each for Raft, and a connection of its own for each link.
+//! Connects to other nodes, with one cached channel per node for Raft and a dedicated connection for each link.
 //!
-//! Addresses come from the catalog, and follow its changes. Those of the configuration are the seeds of a node
-//! without a catalog, and the fallback where all nodes have moved. A removed node keeps its address: Raft may need
-//! its vote to remove it. With TLS, whoever answers has to show that node's certificate, and connections are made anew when they are
-//! old, so that they use current ones. Without TLS, new connections are checked by a greeting: a stale DNS record or an old address may
-//! lead to another node, even of another cluster. An address that fails the check is tried last from then on.
+//! Addresses come from the catalog and follow its changes. Configured addresses are the seeds for a node without a
+//! catalog, and the fallback if all nodes have moved. A removed node keeps its address, because Raft may need its vote
+//! to remove it.
+//!
+//! With TLS, the peer must present the expected node's certificate, and old connections are renewed to pick up current
+//! certificates. Without TLS, a greeting verifies each new connection, because a stale DNS record or old address may
+//! lead to another node or cluster. An address that fails this check is tried last from then on.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -34,33 +36,33 @@ use tonic::transport::{Channel, Endpoint};
 use crate::config::{NodeConfig, WanTable};
 use crate::tls::PeerTls;
 
-/// The timeout of connecting, where no client waits.
+/// Connect timeout for connections that no client is waiting for.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// The timeout of an address if there is another to try: at the first there may be nobody left to refuse.
+/// Connect timeout when another address remains to be tried. A host that is gone does not refuse the connection.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Pause between connecting and checking who answers. It limits how often an address that leads elsewhere is redialled.
+/// Delay between connecting and verifying the peer. It limits how often an address that leads to the wrong node is
+/// redialled.
 const IDENTITY_CHECK_DELAY: Duration = Duration::from_millis(500);
-/// The largest window that HTTP/2 has.
+/// HTTP/2's maximum flow-control window.
 const MOST_WINDOW: usize = (1 << 31) - 1;
-/// How much wider than a stream's window its connection's is, for the other streams.
+/// Bytes by which the connection window exceeds the stream window, to leave capacity for other streams.
 const BESIDE: usize = 8 * 1024 * 1024;
-/// The window of connections within the region: for messages, and frames for repairs.
+/// Window for connections within the region, which carry messages and repair frames.
 const NEAR_WINDOW: usize = 4 * 1024 * 1024;
 
 /// The addresses of a node.
 struct PeerAddress {
-    /// In another region.
+    /// Whether the node is in another region.
     is_far: bool,
     connector: WanConnector,
     seed: Option<String>,
-    /// From the catalog.
     known: RwLock<Option<String>>,
     /// The address that last failed an identity check.
     suspect: RwLock<Option<String>>,
 }
 
 impl PeerAddress {
-    /// In the order in which to try them.
+    /// Returns the addresses in the order in which to try them.
     fn addresses(&self) -> Vec<String> {
         let mut addresses: Vec<String> = self.known.read().iter().cloned().collect();
         addresses
@@ -74,7 +76,8 @@ impl PeerAddress {
     async fn verify(&self, address: String, channel: Channel, node: NodeId, hello: v1::Hello) -> bool {
         let mut client = PeerServiceClient::new(channel);
         let answer = timeout(CONNECT_WITHIN, client.greet(hello)).await;
-        // A refusal does not say who refused. A false alarm costs little: the address is still tried, after the other one.
+        // A rejection does not identify the peer. A false alarm is cheap: the address is still tried, after the other
+        // one.
         let is_node = matches!(&answer, Ok(Ok(hello)) if hello.get_ref().node == node.0);
         let mut suspect = self.suspect.write();
         if is_node {
@@ -87,7 +90,7 @@ impl PeerAddress {
     }
 }
 
-/// A channel for Raft or reads, and when it gets too old.
+/// A channel for Raft or reads, and the time at which to renew it.
 struct Cached {
     channel: Channel,
     renew_at: Option<Instant>,
@@ -120,23 +123,21 @@ pub struct PeerDialer {
     hello: v1::Hello,
     home: RegionName,
     wan: WanTable,
-    /// None: other nodes are dialled without TLS.
+    /// `None` if peers are dialled in plaintext.
     tls: Option<PeerTls>,
     peers: RwLock<BTreeMap<NodeId, Arc<PeerAddress>>>,
     channels: Arc<Mutex<BTreeMap<NodeId, Cached>>>,
     /// Bytes that may be in flight over a link.
     credit: usize,
-    /// The timeout of connecting.
     connect_within: Duration,
 }
 
 impl PeerDialer {
-    /// From a node's configuration.
     pub fn new(config: &NodeConfig, me: &NodeIdentity, tls: Option<PeerTls>) -> Arc<Self> {
         Self::within(config, me, tls, CONNECT_WITHIN)
     }
 
-    /// The same with a shorter timeout, for calls that clients wait for.
+    /// Creates a dialer with a custom connect timeout, for calls that clients wait for.
     pub fn within(
         config: &NodeConfig,
         me: &NodeIdentity,
@@ -180,13 +181,14 @@ impl PeerDialer {
             });
             let before = peer.known.write().replace(node.peer_address.clone());
             if before.is_some_and(|before| before != node.peer_address) {
-                // Another node may have the old address by now, and its connection would work.
+                // Drop the channel, because the old address may now belong to another node and still accept
+                // connections.
                 self.channels.lock().remove(&node.id);
             }
         }
     }
 
-    /// The same, whenever the catalog changes; for ever.
+    /// Updates the addresses whenever the catalog changes, until the catalog is closed.
     pub async fn follow(self: Arc<Self>, catalog: CatalogHandle) {
         let mut changed = catalog.changed();
         loop {
@@ -197,7 +199,6 @@ impl PeerDialer {
         }
     }
 
-    /// The endpoint of a node.
     fn endpoint(&self, node: NodeId) -> Result<(Endpoint, Connector), NoChannel> {
         let no = |why: String| NoChannel { node, why };
         let peer = self.peers.read().get(&node).cloned();
@@ -224,17 +225,17 @@ impl PeerDialer {
         Ok((endpoint, Connector { peer, tls, bulk: None, check: None }))
     }
 
-    /// When a connection that is made now gets too old.
+    /// The renewal time for a connection established now.
     fn renew_at(&self) -> Option<Instant> {
         self.renew_after().map(|age| Instant::now() + age)
     }
 
-    /// Connects a new channel beside the old one, and puts it in its place. What is under way on the old one ends there.
+    /// Connects a new channel in the background and swaps it in. In-flight calls finish on the old channel.
     fn renew(&self, node: NodeId, renew_at: Option<Instant>) {
         let Ok((endpoint, connector)) = self.endpoint(node) else { return };
         let channels = self.channels.clone();
         tokio::spawn(async move {
-            // Where that fails the old one goes on, and the next try comes when this one would have been old.
+            // On failure, keep the old channel until the next renewal time.
             let Ok(channel) = endpoint.connect_with_connector(connector).await else { return };
             if let Some(cached) = channels.lock().get_mut(&node).filter(|cached| cached.renew_at == renew_at)
             {
@@ -244,12 +245,12 @@ impl PeerDialer {
     }
 }
 
-/// Dials a node at its present address: a channel that reconnects goes to the new one.
+/// Dials a node at its current address, so that a reconnecting channel follows address changes.
 #[derive(Clone)]
 struct Connector {
     peer: Arc<PeerAddress>,
     tls: Option<(ClientTls, Whom)>,
-    /// Room for so many bytes in flight.
+    /// Socket receive buffer size for bulk transfers, or `None` for the system default.
     bulk: Option<usize>,
     /// Runs after each connect.
     check: Option<IdentityCheck>,
@@ -265,14 +266,15 @@ impl tower::Service<Uri> for Connector {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        // In a task of its own: a channel goes on connecting only while somebody waits for an answer, and few wait for a handshake.
+        // Connect in a separate task. A channel drives the connection only while a caller waits, and most callers time
+        // out before a handshake completes.
         let connecting = tokio::spawn(self.clone().connect());
         Box::pin(async move { connecting.await.map_err(io::Error::other)? })
     }
 }
 
 impl Connector {
-    /// Tries one address after the other.
+    /// Tries each address in order.
     async fn connect(self) -> io::Result<TokioIo<MaybeTlsStream<WanStream>>> {
         let mut last = io::Error::new(io::ErrorKind::InvalidInput, "its address is unknown");
         let addresses = self.peer.addresses();
@@ -316,7 +318,7 @@ impl PeerChannels for PeerDialer {
             return Ok(cached.channel.clone());
         }
         let (endpoint, mut connector) = self.endpoint(node)?;
-        // With TLS the handshake checks who answers.
+        // With TLS, the handshake already verifies the peer.
         if self.tls.is_none() {
             let (hello, channels) = (self.hello.clone(), Arc::downgrade(&self.channels));
             connector.check = Some(IdentityCheck { node, hello, channels });
@@ -327,7 +329,7 @@ impl PeerChannels for PeerDialer {
     }
 
     fn connect_at(&self, node: NodeId, address: &str) -> BoxFuture<'static, Result<Channel, NoChannel>> {
-        // At this address alone, and as far away as the node is.
+        // Use only this address, but keep the node's simulated latency.
         let known = self.peers.read().get(&node).cloned();
         let peer = PeerAddress {
             is_far: known.as_ref().is_some_and(|peer| peer.is_far),
@@ -346,7 +348,7 @@ impl PeerChannels for PeerDialer {
     }
 }
 
-/// An error and what caused it, in a line.
+/// Formats an error and its causes on one line.
 pub fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -357,7 +359,7 @@ pub fn with_causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// What caused an error in the end: a transport's own message says little.
+/// Returns the innermost cause's message, because transport errors themselves are uninformative.
 fn innermost(error: &dyn std::error::Error) -> String {
     let mut last = error;
     while let Some(cause) = last.source() {
@@ -392,7 +394,8 @@ impl Dialer for PeerDialer {
                 .connect_with_connector(connector)
                 .await
                 .map_err(|error| with_causes(&error))?;
-            // The caller's own greeting fails at a wrong node. This one makes its next attempt start at the other address.
+            // The caller's own greeting fails at a wrong node. This check makes its next attempt start with the other
+            // address.
             if is_plain && let [first, _] = &addresses[..] {
                 let (first, channel) = (first.clone(), channel.clone());
                 tokio::spawn(async move { peer.verify(first, channel, node, hello).await });
@@ -428,7 +431,7 @@ mod tests {
         PeerDialer::new(config, &me, None)
     }
 
-    /// Answers greetings as the node with this id. Id 0 refuses them, as a node of another cluster does.
+    /// Responds to greetings as the node with this id. Id 0 rejects them, like a node of another cluster.
     struct Greeter(u32);
 
     #[tonic::async_trait]
@@ -461,7 +464,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_that_leads_to_another_node_is_replaced() {
         let dialer = dialer(&config_of_node(1, std::path::Path::new("x")));
-        // Stands for DNS: it changes where new connections go, and leaves open ones alone.
+        // Simulates a DNS change, which redirects new connections but not open ones.
         let resolve_to = |address: String| *dialer.peers.read()[&NodeId(2)].known.write() = Some(address);
         let who_answers = async || {
             let mut client = PeerServiceClient::new(dialer.channel(NodeId(2)).unwrap());
@@ -562,7 +565,7 @@ mod tests {
         hole.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let hole = hole.listen(1).unwrap();
         let swallowing = hole.local_addr().unwrap();
-        // Nobody accepts: once its queue is full, connections time out.
+        // Nothing accepts on this socket, so connections time out once its backlog is full.
         let mut waiting = Vec::new();
         while let Ok(Ok(one)) = timeout(PATIENCE / 4, tokio::net::TcpStream::connect(swallowing)).await {
             waiting.push(one);

@@ -1,4 +1,4 @@
-//! Connections of other nodes, after their handshakes.
+//! An inbound peer connection after its TLS handshake.
 
 use std::io;
 use std::pin::Pin;
@@ -13,7 +13,7 @@ use crate::connection_limit::{Accepted, InUse};
 /// Length of HTTP/2's connection preface. The server sends no keepalive pings before it has read this much.
 const PREFACE_BYTES: usize = 24;
 
-/// A connection, and the node that it comes from.
+/// An inbound connection, identified by the peer's certificate if it has one.
 pub(crate) struct PeerStream {
     stream: Accepted,
     /// Bytes received, counted until the preface is complete.

@@ -1,26 +1,26 @@
-//! Ports for a world's listeners.
+//! Finds free ports for a local cluster's listeners.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 
-/// Where free ports are looked for, unless the system's own range reaches into it.
+/// The range to search for free ports. It is shortened if it overlaps the ephemeral port range.
 const FIRST: u16 = 15_000;
 const LAST: u16 = 32_000;
 
-/// Whether a listener could have the port now.
+/// Checks that `port` can be bound now.
 pub fn check(port: u16) -> io::Result<()> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map(drop)
 }
 
-/// `count` ports that nobody listens on. No other call returns them until this process exits.
+/// Reserves `count` free ports. No other call returns them until this process exits.
 ///
-/// They are taken from below the range that the system gives to outgoing connections: a node that was killed must find
-/// its ports free when it starts again, and any connection made meanwhile could have got one from that range.
+/// The ports are below the ephemeral range, so that an outgoing connection cannot take the port of a killed node before
+/// that node restarts.
 pub fn free(count: usize) -> Option<Vec<u16>> {
     let last = outgoing_range_start().map_or(LAST, |start| start.saturating_sub(1).min(LAST));
     let (first, last) = if last > FIRST + 1000 { (FIRST, last) } else { (1025, u16::MAX) };
     let span = u32::from(last - first) + 1;
-    // Worlds that start at the same time begin at different places.
+    // Start at a random port, so that clusters that start concurrently rarely collide.
     let start = u32::from_le_bytes(first_bytes(uuid::Uuid::new_v4())) % span;
     let mut held = Vec::with_capacity(count);
     for step in 0..span {

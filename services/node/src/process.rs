@@ -1,4 +1,4 @@
-//! What the process uses of its machine, for `/metrics`. Flows in: what the system says. Flows out: numbers, or none where it says nothing.
+//! Process and disk metrics for `/metrics`. Values that the system does not report are omitted.
 
 use std::fs;
 use std::path::Path;
@@ -8,10 +8,10 @@ use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::statvfs::statvfs;
 use nix::sys::time::TimeValLike as _;
 
-/// Linux tells user space hundredths of a second, whatever its own clock.
+/// Linux reports times to user space in hundredths of a second, regardless of the kernel's tick rate.
 const TICKS_A_SECOND: u64 = 100;
 
-/// Shows what the process uses now, and the disk with this folder.
+/// Updates the metrics for the process and for the disk that contains `data`.
 pub fn collect(metrics: &Metrics, data: &Path) {
     if let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) {
         let micros = (usage.user_time() + usage.system_time()).num_microseconds();
@@ -32,25 +32,25 @@ pub fn collect(metrics: &Metrics, data: &Path) {
 
 /// How many files and connections the process has open.
 pub fn open_files() -> Option<u64> {
-    // One is this folder itself.
+    // Exclude the descriptor used to read this directory.
     fs::read_dir("/proc/self/fd").ok().map(|open| open.count().saturating_sub(1) as u64)
 }
 
-/// How many it may have open.
+/// The soft limit on open files.
 pub fn most_open_files() -> Option<u64> {
     getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft)
 }
 
-/// A line of a file such as `/proc/self/status`, which counts in kB.
+/// Parses a `kB` field from a file such as `/proc/self/status`, and returns it in bytes.
 pub fn bytes_of(status: &str, what: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(what))?;
     line.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib * 1024)
 }
 
-/// In seconds since 1970, of `/proc/self/stat` and `/proc/stat`.
+/// The process start time in Unix seconds, from the contents of `/proc/self/stat` and `/proc/stat`.
 fn started(process: &str, machine: &str) -> Option<u64> {
     let booted: u64 = machine.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
-    // The program's name is in brackets, and may have spaces; this is the 22nd value, and the name the second.
+    // The start time is field 22. Field 2, the command name, is in brackets and may contain spaces.
     let (_, values) = process.rsplit_once(')')?;
     let ticks: u64 = values.split_whitespace().nth(19)?.parse().ok()?;
     Some(booted + ticks / TICKS_A_SECOND)

@@ -1,7 +1,7 @@
-//! The last warnings and errors of this process's log, for whoever is to help. Several nodes in one process share them.
+//! Buffers the most recent warnings and errors for diagnostics. Nodes in the same process share the buffer.
 //!
-//! Flows in: every line that is logged. Flows out: the last of our own that tell of trouble, cut short, and without the secrets of API
-//! keys. Must never hold what other libraries write: nobody knows what is in it.
+//! Lines are truncated and API key secrets are redacted. Messages from other libraries are never stored, because they
+//! could contain anything.
 
 use std::collections::VecDeque;
 use std::fmt::{Debug, Write as _};
@@ -15,27 +15,27 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-/// So many lines are kept, of so many bytes each: half a mebibyte.
+/// Together with `MAX_LINE_BYTES`, this limits the buffer to 512 KiB.
 const LINES: usize = 512;
 const LINE_BYTES: usize = 1024;
-/// What the parts of this program are called.
+/// Prefix of the log targets of Meridian's own crates.
 const OURS: &str = "meridian";
 
 static LAST: Mutex<VecDeque<LogLine>> = Mutex::new(VecDeque::new());
 
-/// So many of them at most, oldest first.
+/// Returns up to `limit` of the most recent lines, oldest first.
 pub(crate) fn last(most: usize) -> Vec<LogLine> {
     let last = LAST.lock();
     last.range(last.len().saturating_sub(most)..).cloned().collect()
 }
 
-/// What is to see all that is logged.
+/// A `tracing` layer that records warnings and errors in the buffer.
 pub(crate) struct RecentTrouble;
 
 impl<S: Subscriber> Layer<S> for RecentTrouble {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let about = event.metadata();
-        // The worst level is the least.
+        // More severe levels compare as smaller.
         if *about.level() > Level::WARN || !about.target().starts_with(OURS) {
             return;
         }
@@ -55,7 +55,7 @@ impl<S: Subscriber> Layer<S> for RecentTrouble {
     }
 }
 
-/// The message, and behind it the fields.
+/// Formats an event as its message followed by its fields.
 #[derive(Default)]
 struct Text {
     message: String,

@@ -1,6 +1,6 @@
-//! One node, from its configuration to its end: starts its roles in order, waits for a reason to end, and ends them in order.
+//! Runs a node: starts its components in order, waits for a stop request or a failure, and stops them in order.
 //!
-//! Each role has a file that says what it starts, what ends it, and what an error there means.
+//! Each submodule documents when its component starts and stops, and how it handles errors.
 
 mod admin;
 mod console;
@@ -54,38 +54,36 @@ use crate::peer_dialer::PeerDialer;
 use crate::telemetry::{self, Telemetry};
 use crate::tls::NodeTls;
 
-/// What all roles of a node share.
+/// State shared by all components of a node.
 struct Node {
     config: NodeConfig,
     me: NodeIdentity,
-    /// What this process writes as.
+    /// The origin under which this process writes.
     home: Origin,
     clock: Arc<dyn Clock>,
-    /// When it began.
     started: Timestamp,
     catalog: CatalogHandle,
     region: Region,
-    /// What the catalog knows against a peer.
+    /// Checks peers against the catalog.
     vetting: Vetting,
-    /// What other regions have stored of this one.
+    /// Tracks which of this region's events other regions have stored.
     board: Arc<DurableBoard>,
     /// Connections for links, and for repairs.
     links: Arc<PeerDialer>,
-    /// Connections for what clients wait for.
+    /// Connections for requests that clients wait for.
     reads: Arc<PeerDialer>,
-    /// What the listeners speak.
     tls: NodeTls,
     metrics: Arc<Metrics>,
-    /// How long the volume's disk takes.
+    /// Recent sync latencies of the volume's disk.
     disk_syncs: Arc<DiskSyncs>,
-    /// Who traces events, if somebody does.
+    /// The sink for traced batches, or `None` if tracing is disabled.
     traces: MaybeTraces,
 }
 
-/// The gateway, the links, and the services for browsers, once the node has its shards.
+/// The gateway and the services for browsers. `None` until the node has opened its shards.
 type Serving = Arc<RwLock<Option<(Admin, BrowserCalls)>>>;
 
-/// What the peer and admin listeners need, set once it is there.
+/// Services that the peer and admin listeners use, and that become available only after those have started.
 #[derive(Default)]
 struct Opened {
     host: Arc<OnceLock<Arc<ShardHost>>>,
@@ -105,10 +103,11 @@ pub async fn serve(config: NodeConfig, stop: CancellationToken) -> Result<(), Se
     serve_on(config, stop, Arc::new(SystemClock), |disk| disk).await
 }
 
-/// Like [`serve`], for tests: `clock` replaces the wall clock (except for TLS), and `over` wraps the volume's disk.
+/// Like [`serve`], for tests: `clock` replaces the wall clock (except for TLS), and `wrap_disk` wraps the volume's
+/// disk.
 ///
 /// # Errors
-/// As [`serve`].
+/// See [`serve`].
 pub async fn serve_on(
     config: NodeConfig,
     stop: CancellationToken,
@@ -137,7 +136,7 @@ pub async fn serve_on(
     }
 }
 
-/// Starts the node's roles in order, and stops them in order.
+/// Starts the node's components in order, and stops them in order.
 async fn run_roles(
     config: NodeConfig,
     tls: NodeTls,
@@ -161,7 +160,7 @@ async fn run_roles(
     node.traces = telemetry.traces();
 
     let opened = Opened::default();
-    // One token ends these listeners, after what they serve has been drained.
+    // This token closes the peer and admin listeners after the node has drained.
     let close = CancellationToken::new();
     let mut peers = peers::serve(listeners.peer, &node, groups.servers(), &opened, close.clone());
     let mut admin = admin::serve(listeners.admin, &node, &opened, close.clone());
@@ -204,12 +203,12 @@ async fn run_roles(
     outcome
 }
 
-/// Waits until the region goes on under another incarnation: what this process writes is over.
+/// Waits until the region is restored under a new incarnation, after which this process must not write.
 async fn restored(node: &Node) -> ServeError {
     ServeError::Restored { now: until_restored(&node.catalog, &node.me.region, node.home).await }
 }
 
-/// From a founded cluster to the end of what the node holds.
+/// Opens the storage, serves until the node stops or fails, and closes the storage.
 async fn run(
     node: &Node,
     folder: &Folder,
@@ -222,8 +221,8 @@ async fn run(
     gaps::open(node.region.gaps(), &folder.layout.root);
     let storage = Storage::open(node, folder)?;
     let outcome = serve_shards(node, &storage.host, agent, opened, listeners, fault, stop).await;
-    // In order whatever the reason: RocksDB aborts a process that ends while its files are open, and of what its region's past
-    // incarnation wrote a node keeps what is applied, so that is to be on the disk.
+    // Always close in order. RocksDB aborts a process that exits with its files open. Also, a node keeps only the
+    // applied frames of a past incarnation, so those must reach the disk.
     node.region.close();
     storage.close().await;
     *opened.serving.write() = None;
@@ -231,7 +230,8 @@ async fn run(
     outcome
 }
 
-/// Serves clients, links and the region's other nodes from open shards, until it is to stop or something fails.
+/// Serves clients, links and the region's other nodes from the open shards, until `stop` is cancelled or something
+/// fails.
 async fn serve_shards(
     node: &Node,
     host: &Arc<ShardHost>,

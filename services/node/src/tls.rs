@@ -1,4 +1,5 @@
-//! What a node's three listeners speak, and how it dials other nodes, from the files that `[tls]` names.
+//! Loads the TLS configuration of a node's three listeners and of its outbound peer connections from the files in
+//! `[tls]`.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -10,7 +11,7 @@ use meridian_wire::v1;
 
 use crate::config::{ClientMode, NodeConfig, PeerMode};
 
-/// TLS of the listeners. Clones share one.
+/// The TLS state of the node's listeners. Clones share it.
 #[derive(Clone)]
 pub(crate) struct NodeTls {
     pub client: ServerTls,
@@ -19,13 +20,13 @@ pub(crate) struct NodeTls {
     peers: Option<PeerTls>,
 }
 
-/// How other nodes are dialled with TLS.
+/// TLS settings for outbound connections to other nodes.
 #[derive(Clone)]
 pub(crate) struct PeerTls {
     pub tls: ClientTls,
-    /// Of which all nodes are.
+    /// The cluster that every peer's certificate must name.
     pub cluster: ClusterUuid,
-    /// How old a connection becomes.
+    /// Maximum age of a connection.
     pub renew_after: Duration,
 }
 
@@ -50,7 +51,7 @@ fn listener_files(config: &NodeConfig) -> [ListenerFiles; 3] {
     ]
 }
 
-/// Checks the certificates and keys that a configuration names. Returns each listener whose files a node or its peers would refuse.
+/// Checks the configured certificates and keys. Returns each listener whose files the node or its peers would reject.
 pub fn check_certificates(config: &NodeConfig) -> Vec<(&'static str, TlsError)> {
     let with_tls = listener_files(config).into_iter().filter(|(_, _, files)| files.certificate.is_some());
     with_tls
@@ -59,10 +60,11 @@ pub fn check_certificates(config: &NodeConfig) -> Vec<(&'static str, TlsError)> 
 }
 
 impl NodeTls {
-    /// Reads the files. A listener without a certificate speaks plain text.
+    /// Loads the certificates. A listener without one uses plaintext.
     ///
     /// # Errors
-    /// Of the named listener: a file is missing, open to others, no good, or another node's.
+    /// The listener's name and the error, if a file is missing, readable by other users, invalid, or issued to another
+    /// node.
     pub fn read(config: &NodeConfig) -> Result<Self, (&'static str, TlsError)> {
         let tls = &config.tls;
         let listen = |(listener, audience, files): ListenerFiles, takes_plain| match files.certificate {
@@ -84,7 +86,7 @@ impl NodeTls {
         })
     }
 
-    /// How other nodes are dialled; none: plain.
+    /// TLS settings for dialling peers, or `None` for plaintext.
     pub fn peers(&self) -> Option<PeerTls> {
         self.peers.clone()
     }
@@ -93,7 +95,7 @@ impl NodeTls {
         [("client", &self.client), ("peer", &self.peer), ("admin", &self.admin)]
     }
 
-    /// Reads files again when they change, and warns of certificates that expire soon; for ever.
+    /// Reloads files when they change, and warns about certificates that expire soon. Never returns.
     pub async fn keep_fresh(self) {
         tokio::join!(self.client.keep_fresh(), self.peer.keep_fresh(), self.admin.keep_fresh());
     }
@@ -118,7 +120,7 @@ impl NodeTls {
         certificates
     }
 
-    /// Shows how certificates and handshakes do.
+    /// Updates the certificate and handshake metrics.
     pub fn collect(&self, metrics: &Metrics) {
         let seconds_until = |at: SystemTime| match at.duration_since(SystemTime::now()) {
             Ok(left) => i64::try_from(left.as_secs()).unwrap_or(i64::MAX),

@@ -1,4 +1,4 @@
-//! Bits that flip and ends that vanish, in files of a node that runs or has ended.
+//! Corrupts the files of a running or stopped node by flipping bits, overwriting bytes or truncating.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -9,10 +9,10 @@ use rand::{Rng, RngExt as _};
 
 use crate::trouble::{Context as _, Trouble};
 
-/// Flips one bit at a chosen byte.
+/// Flips one bit of the byte at `offset`.
 ///
 /// # Errors
-/// The file has no such byte, or cannot be written.
+/// Fails if the offset is out of range or the file cannot be written.
 pub fn flip_bit_at(path: &Path, at: u64, bit: u8) -> Result<(), Trouble> {
     let file = open(path)?;
     let mut byte = [0];
@@ -21,10 +21,10 @@ pub fn flip_bit_at(path: &Path, at: u64, bit: u8) -> Result<(), Trouble> {
     file.sync_all().context(path.display())
 }
 
-/// Flips one bit anywhere in a file; gives where.
+/// Flips a random bit in the file and returns its byte offset.
 ///
 /// # Errors
-/// As [`flip_bit_at`].
+/// See [`flip_bit_at`].
 pub fn flip_bit(path: &Path, rng: &mut impl Rng) -> Result<u64, Trouble> {
     let len = open(path)?.metadata().context(path.display())?.len();
     if len == 0 {
@@ -35,10 +35,10 @@ pub fn flip_bit(path: &Path, rng: &mut impl Rng) -> Result<u64, Trouble> {
     Ok(at)
 }
 
-/// Cuts so many bytes off the end.
+/// Removes the last `bytes` bytes of the file.
 ///
 /// # Errors
-/// It cannot be written.
+/// Fails if the file cannot be written.
 pub fn cut_end(path: &Path, bytes: u64) -> Result<(), Trouble> {
     let file = open(path)?;
     let len = file.metadata().context(path.display())?.len();
@@ -46,15 +46,15 @@ pub fn cut_end(path: &Path, bytes: u64) -> Result<(), Trouble> {
     file.sync_all().context(path.display())
 }
 
-/// Where a folder's files hold words that begin like this and end with a space.
+/// Finds the space-terminated words that start with `prefix` in the files of `dir`.
 ///
 /// # Errors
-/// The folder cannot be read.
+/// Fails if the directory cannot be read.
 pub fn find_words(folder: &Path, beginning: &[u8]) -> Result<Words, Trouble> {
     let mut found = Words::new();
     for entry in std::fs::read_dir(folder).context(folder.display())? {
         let path = entry.context(folder.display())?.path();
-        // One that is being made has just got its name.
+        // Skip a newly created file that was renamed since the listing.
         let Ok(content) = std::fs::read(&path) else { continue };
         for (at, _) in content.windows(beginning.len()).enumerate().filter(|(_, window)| *window == beginning)
         {
@@ -67,15 +67,15 @@ pub fn find_words(folder: &Path, beginning: &[u8]) -> Result<Words, Trouble> {
     Ok(found)
 }
 
-/// Words, and where they are.
+/// The file and offset of each occurrence, by word.
 pub type Words = BTreeMap<String, Vec<(PathBuf, u64)>>;
 
 const LONGEST_WORD: usize = 64;
 
-/// Overwrites so many bytes with others.
+/// Overwrites `bytes` bytes at `offset` with random data.
 ///
 /// # Errors
-/// It cannot be written.
+/// Fails if the file cannot be written.
 pub fn garble(path: &Path, at: u64, bytes: usize, rng: &mut impl Rng) -> Result<(), Trouble> {
     let file = open(path)?;
     let mut other = vec![0; bytes];

@@ -1,4 +1,4 @@
-//! Disks that fail as disks do: one that loses power, one that is small, and bits that flip.
+//! Disk faults: power loss, a full disk and file corruption.
 
 mod flip;
 mod power;

@@ -1,4 +1,4 @@
-//! A disk that is soon full: an ext4 file system in a file, on a loop device.
+//! A small ext4 file system on a loop device, for disk-full scenarios.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use crate::shell::run;
 use crate::trouble::{Context as _, Trouble};
 
-/// What the files under our loop devices are called; leftovers are found by it.
+/// Name of the loop devices' backing files, used to find leftovers.
 const IMAGE: &str = "mlive-small.ext4";
 const BALLAST: &str = "ballast";
 
-/// A small file system. Dropped, it is unmounted and its loop device let go.
+/// A small file system, which is unmounted and detached on drop.
 #[derive(Debug)]
 pub struct SmallDisk {
     mount: PathBuf,
@@ -18,10 +18,10 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Makes one of so many MiB in `folder`, and mounts it at `mount`.
+    /// Creates a file system of `mebibytes` MiB in `dir` and mounts it at `mount`.
     ///
     /// # Errors
-    /// Without root, loop devices or ext4's tools: [`Trouble::Skip`].
+    /// Returns [`ChaosError::Skip`] without root, loop devices or the ext4 tools.
     pub fn make(folder: &Path, mount: &Path, mebibytes: u64) -> Result<Self, Trouble> {
         if !rustix::process::geteuid().is_root() {
             return Err(Trouble::Skip("a loop device needs root".to_owned()));
@@ -32,7 +32,7 @@ impl SmallDisk {
         let file = File::create(&image).context(image.display())?;
         file.set_len(mebibytes << 20).context(image.display())?;
         let (image, at) = (image.to_string_lossy().into_owned(), mount.to_string_lossy().into_owned());
-        // Nothing is set aside for root, who runs these tests.
+        // Reserve no blocks for root, because these tests run as root.
         run("mkfs.ext4", &["-q", "-F", "-m", "0", &image])?;
         let device = run("losetup", &["--find", "--show", &image])
             .map_err(|trouble| Trouble::Skip(format!("no loop device: {trouble}")))?;
@@ -42,10 +42,10 @@ impl SmallDisk {
         Ok(this)
     }
 
-    /// Unmounts and lets go of what an interrupted run left.
+    /// Unmounts and detaches the loop devices of an interrupted run.
     ///
     /// # Errors
-    /// One cannot be let go.
+    /// Fails if a device cannot be detached.
     pub fn remove_leftovers() -> Result<(), Trouble> {
         let listed = run("losetup", &["--list", "--noheadings", "--output", "NAME,BACK-FILE"])?;
         for device in listed
@@ -53,31 +53,31 @@ impl SmallDisk {
             .filter(|line| line.contains(IMAGE))
             .filter_map(|line| line.split_whitespace().next())
         {
-            // It may not be mounted.
+            // The device may not be mounted, so ignore errors.
             let _ = run("umount", &["--lazy", device]);
             run("losetup", &["--detach", device])?;
         }
         Ok(())
     }
 
-    /// Where programs see it.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.mount
     }
 
-    /// Bytes that are free.
+    /// Returns the available space.
     ///
     /// # Errors
-    /// It is gone.
+    /// Fails if the file system cannot be queried.
     pub fn free(&self) -> Result<u64, Trouble> {
         let stat = rustix::fs::statvfs(&self.mount).context(self.mount.display())?;
         Ok(stat.f_bavail * stat.f_frsize)
     }
 
-    /// Fills it until so many bytes are free.
+    /// Allocates a ballast file so that only `remaining` bytes are free.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the file cannot be allocated.
     pub fn fill(&self, leave: u64) -> Result<(), Trouble> {
         let path = self.mount.join(BALLAST);
         let file = File::create(&path).context(path.display())?;
@@ -86,10 +86,10 @@ impl SmallDisk {
             .context(path.display())
     }
 
-    /// Gives that room back.
+    /// Frees the space taken by `fill`.
     ///
     /// # Errors
-    /// It cannot be.
+    /// Fails if the ballast file cannot be removed.
     pub fn relieve(&self) -> Result<(), Trouble> {
         let path = self.mount.join(BALLAST);
         std::fs::remove_file(&path).context(path.display())

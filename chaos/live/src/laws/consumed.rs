@@ -1,4 +1,5 @@
-//! What a consumer was given stands: each lane from its start without hole or twin, and the same events as in the end.
+//! Checks that consumers received each lane from its start without gaps or duplicates, and that those events match the
+//! final state.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! No hole: a lane's offsets are 0, 1, 2, …
+//! Checks that each lane's offsets are contiguous from 0.
 
 use super::Evidence;
 

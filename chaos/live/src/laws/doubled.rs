@@ -1,4 +1,4 @@
-//! No twin: an event is stored once, and only what was published is stored.
+//! Checks that each event is stored once, and that only published events are stored.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 

@@ -1,18 +1,18 @@
-//! Durable ack, and mirrored: what was acknowledged is at its offset, in every region.
+//! Checks that every acknowledged event is at its acknowledged offset in every region.
 
 use std::collections::HashSet;
 
 use super::Evidence;
 
-/// An event, its lane and its offset.
+/// An event's ID, lane and offset.
 type Place<'a> = (&'a str, &'a str, u64);
 
-/// Acknowledged events that are not where they were acknowledged.
+/// Acknowledged events that are missing from their offsets.
 #[derive(Debug, Default)]
 pub(super) struct Missing {
-    /// In words.
+    /// A description of each lost event.
     pub lost: Vec<String>,
-    /// Those that went with disks that were given up.
+    /// Number of missing events that are covered by an accepted loss.
     pub given_up: u64,
 }
 

@@ -1,4 +1,4 @@
-//! An incarnation that ended has one history: what anybody who was left held of it stands, and nothing is added to it.
+//! Checks that an ended incarnation keeps every event that a surviving node had, and acknowledges no new ones.
 
 use super::{Evidence, GivenUp};
 use crate::record::What;
@@ -22,7 +22,7 @@ fn check_one(evidence: &Evidence, gone: &GivenUp) -> Vec<String> {
     }
     for entry in &evidence.entries {
         let What::Ack { id, lane, offset, duplicate, .. } = &entry.what else { continue };
-        // A retry of what was stored before is told where that is.
+        // Duplicate acks are allowed, because a retry reports where the event was already stored.
         if entry.at > gone.at && !duplicate && gone.is_of(lane) {
             breaches.push(format!(
                 "ended: {id} was acknowledged at {offset} of {lane}, {:.1} s after that was over",

@@ -1,19 +1,19 @@
-//! A linearizable read misses nothing: what was acknowledged in a region before one of its nodes was asked is before the end
-//! that it tells.
+//! Checks linearizable reads: the lane ends that a node reports must cover every event acknowledged in its region
+//! before the request.
 
 use std::collections::BTreeMap;
 
 use super::Evidence;
 use crate::record::What;
 
-/// Ends of lanes.
+/// The next offset of each lane, by lane name.
 type Ends = BTreeMap<String, u64>;
 
-/// Breaches, and how many answers were looked at.
+/// Returns the violations and the number of responses checked.
 pub(super) fn check(evidence: &Evidence) -> (Vec<String>, u64) {
     let (mut breaches, mut answers) = (Vec::new(), 0);
     let mut acked = Ends::new();
-    // By node: what was acknowledged when it was asked.
+    // For each node, the acknowledged lane ends at the time of its pending request.
     let mut asked: BTreeMap<&str, Ends> = BTreeMap::new();
     for entry in &evidence.entries {
         match &entry.what {

@@ -1,7 +1,6 @@
-//! The laws, one a file, each over what was recorded and what the lanes hold in the end.
+//! The invariants that every scenario must satisfy, one per file.
 //!
-//! Flows in: [`Evidence`]. Flows out: breaches in words; none: the law held. Must never wait, ask or guess: the same
-//! evidence gives the same answer.
+//! Each check is a pure function of the [`Evidence`] and returns a description of every violation.
 
 mod consumed;
 mod contiguous;
@@ -24,29 +23,29 @@ use crate::record::{Entry, Finals, Row, What};
 
 pub use silence::{longest_silence, longest_stall};
 
-/// What the laws are checked over.
+/// The recorded history and final state against which invariants are checked.
 #[derive(Debug)]
 pub struct Evidence {
-    /// What clients did and were told.
+    /// The history of client requests and responses.
     pub entries: Vec<Entry>,
-    /// What the lanes hold.
+    /// The final content of every lane.
     pub finals: Finals,
-    /// Whether publishers may have been told errors: a scenario that closes every way to store events says so.
+    /// Whether publish errors are acceptable. Set by scenarios that make all storage unavailable.
     pub errors_allowed: bool,
-    /// What was given up with disks, one for each incarnation that ended.
+    /// One entry for each incarnation that ended because its disks were lost.
     pub given_up: Vec<GivenUp>,
 }
 
-/// A region lost a majority of its disks: what they alone had of its incarnation is given up, and no more than that.
+/// The data loss that is accepted when a region loses a majority of its disks: only the events that no other node had.
 #[derive(Clone, Debug)]
 pub struct GivenUp {
-    /// The incarnation that ended, as in the names of its lanes.
+    /// The incarnation that ended, as written in lane names.
     pub origin: String,
-    /// Its region: only there may a consumer have been given what is gone.
+    /// The affected region. Only its consumer may have received the lost events.
     pub region: String,
-    /// What those who were left held together, by lane.
+    /// The events that any surviving node had, by lane.
     pub held: BTreeMap<String, Vec<Row>>,
-    /// From when on it was over, in microseconds of the record.
+    /// Time at which the incarnation ended, in microseconds since the history started.
     pub at: u64,
 }
 
@@ -56,31 +55,31 @@ impl GivenUp {
     }
 }
 
-/// What came of it, for the table.
+/// The counts and violations of one scenario run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Verdict {
-    /// Faults injected.
+    /// Number of injected faults.
     pub injected: u64,
-    /// Events acknowledged.
+    /// Number of acknowledged events.
     pub acknowledged: u64,
-    /// Acknowledged events that are not where they were acknowledged, in any region.
+    /// Number of acknowledged events missing from their offset in at least one region.
     pub lost: u64,
-    /// Acknowledged events that went with the disks of a region's majority.
+    /// Number of acknowledged events lost with a majority of a region's disks, which is accepted.
     #[serde(default)]
     pub given_up: u64,
-    /// Events that are stored more than once.
+    /// Number of events stored more than once.
     pub doubled: u64,
-    /// Linearizable reads that were answered.
+    /// Number of successful linearizable reads.
     #[serde(default)]
     pub reads: u64,
-    /// The longest time without an acknowledgement in a lane of a publisher that waited for one, in milliseconds.
+    /// Longest time that a publisher waited without an ack in one lane, in milliseconds.
     pub silence_ms: u64,
-    /// Everything that broke a law, in words.
+    /// A description of each invariant violation.
     pub breaches: Vec<String>,
 }
 
 impl Evidence {
-    /// Acknowledged events: id, lane and offset, in the order of their answers.
+    /// Returns the ID, lane and offset of each acknowledged event, in ack order.
     fn acks(&self) -> impl Iterator<Item = (&str, &str, u64)> {
         self.entries.iter().filter_map(|entry| match &entry.what {
             What::Ack { id, lane, offset, .. } => Some((id.as_str(), lane.as_str(), *offset)),
@@ -88,7 +87,8 @@ impl Evidence {
         })
     }
 
-    /// Whether a place may be empty: it is behind the end of what is left, everywhere, and nobody who was left held it.
+    /// Returns whether an offset may be missing: no surviving node had it, and it is past the lane's end in every
+    /// region.
     fn is_given_up(&self, lane: &str, offset: u64) -> bool {
         let held = |gone: &GivenUp| gone.held.get(lane).map_or(0, Vec::len) as u64;
         let ends = |lanes: &BTreeMap<String, Vec<Row>>| lanes.get(lane).map_or(0, Vec::len) as u64;
@@ -96,13 +96,13 @@ impl Evidence {
             && self.finals.regions.values().all(|lanes| offset >= ends(lanes))
     }
 
-    /// Whether a region's consumer may have been given what is gone.
+    /// Returns whether the consumer in `region` may have received this event although it was later lost.
     fn was_given_up_in(&self, region: &str, lane: &str, offset: u64) -> bool {
         self.given_up.iter().any(|gone| gone.region == region && gone.is_of(lane))
             && self.is_given_up(lane, offset)
     }
 
-    /// What consumers were given of what is there in the end.
+    /// Counts the events that consumers received, excluding accepted losses.
     pub fn seen(&self) -> u64 {
         let seen = self.entries.iter().filter(|entry| match &entry.what {
             What::Seen { consumer, lane, offset, .. } => !self.was_given_up_in(consumer, lane, *offset),
@@ -111,7 +111,7 @@ impl Evidence {
         seen.count() as u64
     }
 
-    /// Checks all laws.
+    /// Checks all invariants.
     pub fn judge(&self) -> Verdict {
         let (durable::Missing { lost, given_up }, doubled) = (durable::check(self), doubled::check(self));
         let (stale, reads) = fresh::check(self);
@@ -140,7 +140,7 @@ impl Evidence {
     }
 }
 
-/// A publisher's name and an event's number, from its id.
+/// Splits an event ID into the publisher's name and the event number.
 fn parts(id: &str) -> Option<(&str, u64)> {
     let (publisher, number) = id.rsplit_once('/')?;
     Some((publisher, number.parse().ok()?))

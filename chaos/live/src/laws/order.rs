@@ -1,4 +1,4 @@
-//! Order: a publisher's events in one lane lie in the order of its calls, and so those of a key do too.
+//! Checks that a publisher's events are stored in send order within each lane, and therefore for each key.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Same bytes: every region holds the same of every lane, on its disk and to its readers.
+//! Checks that all regions have identical lanes, both on disk and as read by consumers.
 
 use meridian_sdk::verify::RegionStatus;
 

@@ -1,4 +1,4 @@
-//! How long a publisher's lane went without an acknowledgement while it was waiting for one. Measured, not judged.
+//! Measures how long a publisher's lane went without an ack. The result is reported but is not an invariant.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 use super::parts;
 use crate::record::{Entry, What};
 
-/// What the SDK's publishers are called. The others ask what the SDK does not, and wait where it would not.
+/// Name suffix of SDK publishers. Raw publishers are excluded, because they send requests and wait in ways that the SDK
+/// does not.
 const OF_THE_SDK: &str = "/0";
 
-/// The longest time, over all lanes of all of the SDK's publishers, between two acknowledgements (or from the oldest
-/// unanswered call to the next acknowledgement) while at least one call had no answer. A lane is its own measure: while
-/// one leader is gone, others acknowledge what is theirs.
+/// Returns the longest time that an SDK publisher had a pending event in a lane without getting a response there. Lanes
+/// are measured separately, because other leaders keep acknowledging while one is down.
 pub fn longest_silence(entries: &[Entry]) -> Duration {
     let lanes: HashMap<&str, &str> = entries
         .iter()
@@ -21,7 +21,7 @@ pub fn longest_silence(entries: &[Entry]) -> Duration {
         })
         .collect();
     let mut longest = 0;
-    // By publisher and lane: calls without an answer, and since when nothing came.
+    // By publisher and lane: the number of pending events and the time of the last progress.
     let mut waiting: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
     for Entry { at, what } in entries {
         let (id, answered) = match what {
@@ -31,7 +31,7 @@ pub fn longest_silence(entries: &[Entry]) -> Duration {
         };
         let publisher = parts(id).map(|(publisher, _)| publisher).filter(|name| name.ends_with(OF_THE_SDK));
         let Some(publisher) = publisher else { continue };
-        // What was never acknowledged counts for itself.
+        // Events that were never acknowledged have no lane, and are grouped under the empty name.
         let lane = lanes.get(id.as_str()).copied().unwrap_or_default();
         let (open, since) = waiting.entry((publisher, lane)).or_insert((0, *at));
         if answered {
@@ -48,9 +48,9 @@ pub fn longest_silence(entries: &[Entry]) -> Duration {
     Duration::from_micros(longest)
 }
 
-/// The longest time, over all lanes that this publisher's events lie in, without an acknowledgement in the lane: of those
-/// times that end after `since`, the one up to `now` among them. Means something for a publisher that always waits for
-/// answers in all of its lanes.
+/// Returns the longest interval between acks in any lane of `publisher`. Only intervals that end after `since` count,
+/// including the one still open at `now`. This is meaningful only if the publisher always has pending events in all its
+/// lanes.
 pub fn longest_stall(entries: &[Entry], publisher: &str, since: Duration, now: Duration) -> Duration {
     let (since, now) = (since.as_micros() as u64, now.as_micros() as u64);
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();

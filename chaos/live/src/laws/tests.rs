@@ -1,4 +1,4 @@
-//! Each law finds its breach, and nothing where there is none.
+//! Tests that each invariant detects its violation and accepts a valid history.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -127,7 +127,7 @@ fn an_end_that_is_told_too_early_is_stale() {
             entries.insert(asked_at, Entry { at, what: What::Asked { node } });
         })
     };
-    // Entries are calls, acknowledgements and what a consumer is given, in turns: 4 is the second acknowledgement.
+    // Entries repeat as publish, ack and delivery, so index 4 is the second ack.
     let stale = told(5, "us-1", 1, 1);
     says(&stale, "us-1 said at 0.004 s that 0@r1.1 ends at 1, and 1 was acknowledged");
     for sound in [told(5, "us-1", 1, 2), told(4, "us-1", 1, 1), told(5, "us-1", 2, 0), told(5, "us-2", 1, 0)]
@@ -136,7 +136,8 @@ fn an_end_that_is_told_too_early_is_stale() {
     }
 }
 
-/// The last event is gone everywhere; it and the one before were in no region but the one that lost its disks.
+/// Evaluates a history whose last event is lost everywhere. The last two events existed only in the region that lost
+/// its disks.
 fn restored(held: usize, change: impl FnOnce(&mut Evidence)) -> Verdict {
     let mut evidence = sound(|_, _| ());
     for lanes in evidence.finals.regions.values_mut() {

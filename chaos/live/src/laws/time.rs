@@ -1,4 +1,4 @@
-//! Time goes forward: a lane's hybrid logical time never falls.
+//! Checks that hybrid logical time never decreases within a lane.
 
 use super::Evidence;
 

@@ -1,4 +1,4 @@
-//! No error reaches a publisher that a client must handle: what waiting can heal, the SDK waits for.
+//! Checks that publishers saw no errors, because the SDK must retry through every transient failure.
 
 use super::Evidence;
 use crate::record::What;

@@ -1,26 +1,26 @@
-//! Names and addresses: everything about a place in the network follows from its numbers.
+//! Derives namespace names and IP addresses from region and node numbers.
 
 use std::net::Ipv4Addr;
 
-/// What every namespace of ours is named after; leftovers of an interrupted run are found by it.
+/// Prefix of all namespace names, used to find the leftovers of an interrupted run.
 pub const PREFIX: &str = "mlive-";
 /// The clients' host number in each region's network.
 pub const CLIENT_HOST: u8 = 200;
 const FIRST_NODE_HOST: u8 = 10;
 
-/// Where something runs. Regions and nodes are numbered from 1.
+/// A host in the simulated network, with its own namespace. Regions and nodes are numbered from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Place {
-    /// A region's router: its bridge, and its end of the WAN.
+    /// A region's router, which has the bridge and the WAN endpoint.
     Router(u8),
-    /// A node: region, and number within it.
+    /// A node, by region and number within the region.
     Node(u8, u8),
-    /// The clients of all regions: in each region's network with a foot of their own, so that they never cross the WAN.
+    /// The clients of all regions. They have an interface in each region's network, so they never cross the WAN.
     Clients,
 }
 
 impl Place {
-    /// The namespace's name.
+    /// Returns the name of the host's network namespace.
     pub fn namespace(self) -> String {
         match self {
             Self::Router(region) => format!("{PREFIX}r{region}"),
@@ -29,7 +29,7 @@ impl Place {
         }
     }
 
-    /// Its address in a region's network.
+    /// Returns the host's address in the network of `region`.
     pub fn address(self, region: u8) -> Ipv4Addr {
         let host = match self {
             Self::Router(_) => 1,
@@ -39,16 +39,15 @@ impl Place {
         Ipv4Addr::new(10, 77, region, host)
     }
 
-    /// A node's address.
     pub fn of_node(region: u8, node: u8) -> Ipv4Addr {
         Self::Node(region, node).address(region)
     }
 }
 
-/// All regions' networks.
+/// The address range that covers all regions.
 pub const ALL: &str = "10.77.0.0/16";
 
-/// The region that an address is in.
+/// Returns the region that `address` belongs to, if any.
 pub fn region_of(address: Ipv4Addr) -> Option<u8> {
     match address.octets() {
         [10, 77, region, _] => Some(region),

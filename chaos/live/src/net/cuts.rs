@@ -1,4 +1,5 @@
-//! Cuts between two places, each in one direction: nftables on the receiving side, as a wire that lost the packet would.
+//! Creates one-way network partitions with nftables rules on the receiver, so that packets appear to be lost in
+//! transit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -8,46 +9,47 @@ use crate::net::{Place, enter};
 use crate::shell::run_with_input;
 use crate::trouble::Trouble;
 
-/// How a direction is cut.
+/// The way in which traffic is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cut {
-    /// Packets vanish.
+    /// Packets are dropped silently.
     Drop,
-    /// TCP is answered with a reset, as by a firewall or a host whose process is gone.
+    /// TCP packets are rejected with a reset, as by a firewall or a host whose process has exited.
     Reset,
 }
 
-/// All cuts of a world: each receiver's table is written anew, whole, with every change, so it never drifts.
+/// All blocked directions of a cluster. Each change rewrites the receiver's whole table, so the rules cannot drift from
+/// this state.
 #[derive(Debug, Default)]
 pub struct Cuts {
     by_receiver: BTreeMap<Place, BTreeSet<(Ipv4Addr, Cut)>>,
 }
 
 impl Cuts {
-    /// Cuts what `from` sends to `to`; the other direction stays. `from` is any address that `to` sees.
+    /// Blocks traffic from `from` to `to`, in that direction only. `from` is the source address as `to` sees it.
     ///
     /// # Errors
-    /// Without `nft`: [`Trouble::Skip`].
+    /// Returns [`ChaosError::Skip`] without `nft`.
     pub fn cut(&mut self, from: Ipv4Addr, to: Place, how: Cut) -> Result<(), Trouble> {
         let cuts = self.by_receiver.entry(to).or_default();
         cuts.insert((from, how));
         apply(to, cuts)
     }
 
-    /// Heals that direction.
+    /// Unblocks traffic from `from` to `to`.
     ///
     /// # Errors
-    /// As [`Cuts::cut`].
+    /// See [`Firewall::block`].
     pub fn heal(&mut self, from: Ipv4Addr, to: Place) -> Result<(), Trouble> {
         let cuts = self.by_receiver.entry(to).or_default();
         cuts.retain(|(address, _)| *address != from);
         apply(to, cuts)
     }
 
-    /// Heals everything.
+    /// Removes all rules.
     ///
     /// # Errors
-    /// As [`Cuts::cut`].
+    /// See [`Firewall::block`].
     pub fn heal_all(&mut self) -> Result<(), Trouble> {
         for (to, _) in std::mem::take(&mut self.by_receiver) {
             apply(to, &BTreeSet::new())?;
@@ -61,7 +63,7 @@ fn apply(to: Place, cuts: &BTreeSet<(Ipv4Addr, Cut)>) -> Result<(), Trouble> {
     enter(to, || run_with_input("nft", &["-f", "-"], &rules).map(|_| ()))
 }
 
-/// The whole table; `nft -f` applies it at once or not at all.
+/// Renders the whole table, which `nft -f` applies atomically.
 fn table(cuts: &BTreeSet<(Ipv4Addr, Cut)>) -> String {
     let mut text = String::from("table ip mlive {}\ndelete table ip mlive\n");
     if cuts.is_empty() {
@@ -71,7 +73,8 @@ fn table(cuts: &BTreeSet<(Ipv4Addr, Cut)>) -> String {
     for (from, how) in cuts {
         let _ = match how {
             Cut::Drop => writeln!(text, "  ip saddr {from} drop"),
-            // A reset is never answered by one; the answer to the other direction's must get through.
+            // Let incoming resets through: a reset is never answered with another, and those sent for the opposite
+            // direction must arrive.
             Cut::Reset => writeln!(
                 text,
                 "  ip saddr {from} tcp flags & rst == 0 reject with tcp reset\n  ip saddr {from} meta l4proto != tcp drop"

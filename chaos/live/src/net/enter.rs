@@ -1,4 +1,5 @@
-//! Into a namespace: a thread's network is its own, and what it opens or starts stays in it.
+//! Runs code inside a network namespace. Namespaces are per thread, and sockets and child processes stay in the one
+//! they were created in.
 
 use std::fs::File;
 use std::os::fd::AsFd as _;
@@ -9,20 +10,20 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use crate::net::Place;
 use crate::trouble::{Context as _, Trouble};
 
-/// Moves this thread into a place's network, for good.
+/// Moves the current thread into the host's network namespace permanently.
 ///
 /// # Errors
-/// There is no such namespace, or the thread may not enter it.
+/// Fails if the namespace does not exist or cannot be entered.
 pub fn enter_for_good(place: Place) -> Result<(), Trouble> {
     let path = Path::new("/run/netns").join(place.namespace());
     let file = File::open(&path).context(path.display())?;
     move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network)).context(path.display())
 }
 
-/// Does something from within a place's network, on a thread of its own. Sockets and processes that it opens stay there.
+/// Runs `work` on a new thread in the host's network namespace. Sockets and processes that it creates stay there.
 ///
 /// # Errors
-/// As [`enter_for_good`], and what it says itself.
+/// Fails as [`enter_namespace`] does, or with the error of `work`.
 pub fn enter<T: Send>(place: Place, work: impl FnOnce() -> Result<T, Trouble> + Send) -> Result<T, Trouble> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(move || {

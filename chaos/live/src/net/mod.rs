@@ -1,7 +1,8 @@
-//! One network for each world: a namespace a node, one a region for its bridge and its end of the WAN, one for clients.
+//! The network of a live cluster: one namespace per node, one per region for its bridge and WAN endpoint, and one for
+//! clients.
 //!
-//! Flows in: how many regions and nodes. Flows out: namespaces that processes are started in, and directed cuts between
-//! any two of them. Must never touch the machine's own network: nothing here has a route out of these namespaces.
+//! Traffic between any two of them can be blocked in one direction. No route leads from these namespaces to the host's
+//! network.
 
 mod address;
 mod cuts;

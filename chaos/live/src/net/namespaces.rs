@@ -1,4 +1,4 @@
-//! Makes and removes the namespaces.
+//! Creates and removes the network namespaces of a cluster.
 
 use crate::alone::Alone;
 use crate::net::address::{ALL, PREFIX};
@@ -8,18 +8,18 @@ use crate::trouble::{Context as _, Trouble};
 
 const BRIDGE: &str = "br0";
 
-/// The namespaces of one world, wired within each region. Between regions there is nothing until a
-/// [`Relay`](crate::wan::Relay) is there. Dropped, they are removed with everything in them.
+/// The namespaces of one cluster, connected within each region. Regions are connected only once a
+/// [`Relay`](crate::wan::Relay) runs. The namespaces are removed on drop.
 #[derive(Debug)]
 pub struct Namespaces {
     nodes: Vec<u8>,
 }
 
 impl Namespaces {
-    /// Makes them: `nodes[i]` nodes in region `i + 1`.
+    /// Creates the namespaces, with `nodes[i]` nodes in region `i + 1`.
     ///
     /// # Errors
-    /// Without root, or without a feature of the kernel: [`Trouble::Skip`].
+    /// Returns [`ChaosError::Skip`] without root or kernel support.
     pub fn make(_: &Alone, nodes: &[u8]) -> Result<Self, Trouble> {
         if !rustix::process::geteuid().is_root() {
             return Err(Trouble::Skip("network namespaces need root".to_owned()));
@@ -32,13 +32,13 @@ impl Namespaces {
         Ok(this)
     }
 
-    /// Removes what an interrupted run left. Processes in there are that run's, and ended with it.
+    /// Removes the namespaces of an interrupted run, whose processes exited with it.
     ///
     /// # Errors
-    /// A namespace cannot be removed.
+    /// Fails if a namespace cannot be removed.
     pub fn remove_leftovers() -> Result<(), Trouble> {
         for line in run("ip", &["netns", "list"])?.lines() {
-            // `NAME (id: 0)`
+            // Lines have the form `NAME (id: 0)`.
             if let Some(name) = line.split_whitespace().next().filter(|name| name.starts_with(PREFIX)) {
                 run("ip", &["netns", "delete", name])?;
             }
@@ -46,7 +46,7 @@ impl Namespaces {
         Ok(())
     }
 
-    /// The regions' numbers.
+    /// Returns the region numbers.
     pub fn regions(&self) -> impl Iterator<Item = u8> + use<> {
         (1..).take(self.nodes.len())
     }
@@ -69,7 +69,7 @@ impl Namespaces {
             connect(region, place, "eth0", &format!("n{node}"))?;
             run("ip", &["-n", &place.namespace(), "route", "add", "default", "via", &gateway])?;
         }
-        // The clients' foot in this region reaches this region alone.
+        // This client interface reaches only this region.
         connect(region, Place::Clients, &format!("eth{region}"), "clients")
     }
 }
@@ -89,7 +89,7 @@ fn add(place: Place) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// A cable from a place to its region's bridge.
+/// Connects a host to its region's bridge with a veth pair.
 fn connect(region: u8, place: Place, inner: &str, outer: &str) -> Result<(), Trouble> {
     let (space, router) = (place.namespace(), Place::Router(region).namespace());
     run(
@@ -103,7 +103,7 @@ fn connect(region: u8, place: Place, inner: &str, outer: &str) -> Result<(), Tro
     Ok(())
 }
 
-/// Routes everything of other regions in a region's router to a device.
+/// Routes the router's traffic for other regions through `device`.
 pub(crate) fn route_wan(region: u8, device: &str) -> Result<(), Trouble> {
     let space = Place::Router(region).namespace();
     run("ip", &["-n", &space, "link", "set", device, "up"])?;

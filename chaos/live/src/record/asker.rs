@@ -1,5 +1,5 @@
-//! Asks a node where the stream ends, again and again, and records what it is told: a linearizable read, also of a node that was
-//! deposed and does not know it yet.
+//! Polls a node for the end of the stream and records the responses. This exercises linearizable reads, including on a
+//! deposed leader that does not know it yet.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,10 +13,10 @@ use crate::trouble::{Context as _, Trouble};
 use crate::world::World;
 
 const EVERY: Duration = Duration::from_millis(400);
-/// Short, so that a node which goes on after it stood still finds a question that is younger than what others did meanwhile.
+/// Kept short, so that a node resuming from a pause finds a request that is newer than the writes made in the meantime.
 const WITHIN: Duration = Duration::from_secs(1);
 
-/// Questions to one node.
+/// A background task that sends linearizable reads to one node.
 #[derive(Debug)]
 pub struct Asking {
     stop: Arc<AtomicBool>,
@@ -24,10 +24,10 @@ pub struct Asking {
 }
 
 impl Asking {
-    /// Begins to ask a node.
+    /// Starts polling the node at `index`.
     ///
     /// # Errors
-    /// The world has ended.
+    /// Fails if the cluster has shut down.
     pub fn start(world: &World, recorder: &Recorder, index: usize, stream: &str) -> Result<Self, Trouble> {
         let stop = Arc::new(AtomicBool::new(false));
         let options = ClientOptions {
@@ -48,10 +48,10 @@ impl Asking {
         Ok(Self { stop, task: world.clients.spawn(asks.run())? })
     }
 
-    /// Ends it.
+    /// Stops the task and waits for it.
     ///
     /// # Errors
-    /// It panicked.
+    /// Fails if the task panicked.
     pub fn stop(self, world: &World) -> Result<(), Trouble> {
         self.stop.store(true, Ordering::Release);
         world.clients.join(self.task)
@@ -70,7 +70,7 @@ impl Asks {
     async fn run(self) {
         while !self.stop.load(Ordering::Acquire) {
             self.recorder.note(What::Asked { node: self.node.clone() });
-            // A node that does not know says so, or nothing: that is no answer, and breaks no law.
+            // An error or timeout is not recorded, because it violates no invariant.
             if let Ok(latest) = self.client.latest(&self.stream).await {
                 let ends = latest.cursor.lanes().map(|(lane, next)| (lane_name(&lane), next.0)).collect();
                 let region = latest.confirmed.region.0;

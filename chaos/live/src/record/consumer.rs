@@ -1,4 +1,4 @@
-//! A consumer that records what it is given.
+//! A consumer that records every event it receives.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,12 +13,12 @@ use crate::record::{Recorder, What};
 use crate::trouble::Trouble;
 use crate::world::World;
 
-/// What a lane is called in records: partition and origin.
+/// Returns the lane's name in the history: `PARTITION@ORIGIN`.
 pub(crate) fn lane_name(lane: &Lane) -> String {
     format!("{}@{}", lane.partition, lane.origin)
 }
 
-/// A consumer at work, reading all lanes in one region from the start on.
+/// A background task that reads all lanes in one region from the start.
 #[derive(Debug)]
 pub struct Consuming {
     stop: Arc<AtomicBool>,
@@ -26,10 +26,10 @@ pub struct Consuming {
 }
 
 impl Consuming {
-    /// Begins to read.
+    /// Starts consuming in `region`.
     ///
     /// # Errors
-    /// The world has ended.
+    /// Fails if the cluster has shut down.
     pub fn start(world: &World, recorder: &Recorder, region: u8, stream: &str) -> Result<Self, Trouble> {
         let stop = Arc::new(AtomicBool::new(false));
         let name = world.regions()[usize::from(region) - 1].clone();
@@ -38,10 +38,10 @@ impl Consuming {
         Ok(Self { stop, task: world.clients.spawn(work)? })
     }
 
-    /// Ends it.
+    /// Stops the task and waits for it.
     ///
     /// # Errors
-    /// It panicked.
+    /// Fails if the task panicked.
     pub fn stop(self, world: &World) -> Result<(), Trouble> {
         self.stop.store(true, Ordering::Release);
         world.clients.join(self.task)

@@ -1,87 +1,72 @@
-//! A line of the record.
+//! The entries of the recorded history.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// What happened, and when.
+/// One timestamped entry of the history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Microseconds since the record began, of a clock that nobody steps.
+    /// Microseconds since the history started, on a monotonic clock.
     pub at: u64,
-    /// What happened.
     #[serde(flatten)]
     pub what: What,
 }
 
-/// What happened.
+/// A client request, a response or an injected fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum What {
-    /// A publisher was given an event. Its id is unique: `REGION/PUBLISHER/NUMBER`, numbers rise in the order of calls.
+    /// An event was passed to a publisher.
     Call {
-        /// The event.
+        /// Unique event ID of the form `REGION/PUBLISHER/NUMBER`, where numbers rise in send order.
         id: String,
-        /// Its key.
         key: String,
     },
-    /// It was acknowledged.
+    /// An event was acknowledged.
     Ack {
-        /// The event.
         id: String,
-        /// Where it is.
         lane: String,
-        /// Where in its lane.
         offset: u64,
-        /// When, in hybrid logical time.
+        /// The event's hybrid logical time.
         hlc: u64,
-        /// An earlier try had stored it.
+        /// Whether an earlier attempt had already stored the event.
         duplicate: bool,
     },
-    /// The publisher was told that it is not acknowledged.
+    /// Publishing an event failed.
     Error {
-        /// The event.
         id: String,
-        /// What it was told.
         error: String,
     },
-    /// A consumer was given an event.
+    /// A consumer received an event.
     Seen {
-        /// Which consumer.
         consumer: String,
-        /// Where the event is.
         lane: String,
-        /// Where in its lane.
         offset: u64,
-        /// Which event.
         id: String,
     },
-    /// A consumer was told that offsets are missing, or reading ended with an error.
+    /// A consumer received a gap or failed with an error.
     Missing {
-        /// Which consumer.
         consumer: String,
-        /// What it was told.
         reason: String,
     },
-    /// A node is asked where the stream ends.
+    /// A linearizable read of the stream's end was sent to a node.
     Asked {
-        /// Which node.
         node: String,
     },
-    /// It said.
+    /// A node responded to a linearizable read.
     Told {
-        /// Which node.
         node: String,
-        /// For lanes of which region that is linearizable.
+        /// The region whose lanes the response is linearizable for.
         region: u16,
-        /// Behind the last event of each lane.
+        /// The offset after the last event of each lane.
         ends: BTreeMap<String, u64>,
     },
-    /// The scenario injected a fault; those that count have a number, healing has none.
+    /// The scenario injected a fault or took another step, such as healing one.
     Fault {
-        /// In words.
+        /// Description of the fault or step.
         what: String,
-        /// Whether it counts as one more injected.
+        /// Whether this entry counts as an injected fault.
         counts: bool,
     },
 }

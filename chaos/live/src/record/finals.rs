@@ -1,4 +1,4 @@
-//! What every region holds in the end: waits until all copies agree, then reads every lane in every region.
+//! Reads the final state: waits until all replicas and mirrors agree, then reads every lane in every region.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,32 +14,29 @@ use crate::world::World;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const READ_WITHIN: Duration = Duration::from_secs(120);
 
-/// An event as it is stored.
+/// An event as read back from a lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// Where in its lane.
     pub offset: u64,
-    /// Which event.
     pub id: String,
-    /// Its key.
     pub key: String,
-    /// Its hybrid logical time.
+    /// The event's hybrid logical time.
     pub hlc: u64,
 }
 
-/// What all regions hold.
+/// The content of all regions at the end of a scenario.
 #[derive(Debug)]
 pub struct Finals {
-    /// By region and lane.
+    /// The stored events, by region and lane.
     pub regions: BTreeMap<String, BTreeMap<String, Vec<Row>>>,
-    /// What `verify` says of the bytes on the disks.
+    /// The result of comparing the bytes on disk with `verify`.
     pub report: Report,
 }
 
-/// Waits until all copies agree, or for so long; then reads them.
+/// Waits up to `timeout` for all nodes to agree, then reads every region.
 ///
 /// # Errors
-/// A region cannot be read.
+/// Fails if a region cannot be read.
 pub fn read_finals(world: &World, stream: &str, within: Duration) -> Result<Finals, Trouble> {
     let report = agree(world, stream, within)?;
     let mut regions = BTreeMap::new();
@@ -49,10 +46,10 @@ pub fn read_finals(world: &World, stream: &str, within: Duration) -> Result<Fina
     Ok(Finals { regions, report })
 }
 
-/// Everything that one region holds now.
+/// Reads all events that one region currently has.
 ///
 /// # Errors
-/// It cannot be read to its end.
+/// Fails if the stream cannot be read to its end.
 pub fn read_lanes(world: &World, region: u8, stream: &str) -> Result<BTreeMap<String, Vec<Row>>, Trouble> {
     let (endpoints, stream) = (world.endpoints(region), stream.to_owned());
     world.clients.run(async move {
@@ -60,9 +57,9 @@ pub fn read_lanes(world: &World, region: u8, stream: &str) -> Result<BTreeMap<St
     })?
 }
 
-/// Asks again and again; gives the last answer, whatever it is.
+/// Repeats `verify` until the nodes agree or `timeout` passes, and returns the last report.
 pub(crate) fn agree(world: &World, stream: &str, within: Duration) -> Result<Report, Trouble> {
-    // Each node for itself: replicas of a region have to be alike as well as regions' copies.
+    // Query each node separately, because replicas within a region must match as well as mirrors.
     let nodes: Vec<(String, String)> = world
         .in_use()
         .into_iter()
@@ -86,19 +83,19 @@ pub(crate) fn agree(world: &World, stream: &str, within: Duration) -> Result<Rep
     })?
 }
 
-/// What one node gives to a reader, and what it said where it gave no more.
+/// The result of reading a stream from a single node.
 #[derive(Debug, Default)]
 pub struct Reading {
-    /// By lane.
+    /// The events received, by lane.
     pub lanes: BTreeMap<String, Vec<Row>>,
-    /// Why reading ended before everything was given.
+    /// The reason why reading stopped early, if it did.
     pub ended: Option<String>,
 }
 
-/// What one node alone gives, from the start on.
+/// Reads the stream from the start, using only the node at `index`.
 ///
 /// # Errors
-/// The world has ended.
+/// Fails if the cluster has shut down.
 pub fn read_node(world: &World, index: usize, stream: &str, within: Duration) -> Result<Reading, Trouble> {
     let (endpoint, stream) = (world.endpoint(index), stream.to_owned());
     world.clients.run(async move {

@@ -1,8 +1,7 @@
-//! Everything that clients did and were told, line by line, and what the lanes hold in the end.
+//! Clients that record their requests and responses, and readers of the final state.
 //!
-//! Flows in: publishers' calls and answers, what consumers are given, what was injected when. Flows out: a JSON-lines
-//! file that a person can read after a red run, and the evidence that the laws are checked over. Must never leave out an
-//! answer, nor take an event without one for acknowledged.
+//! The history is the input of the invariant checks, and is also written as JSON Lines for debugging failed runs. Every
+//! response is recorded, and an event without one never counts as acknowledged.
 
 mod asker;
 mod consumer;

@@ -1,4 +1,4 @@
-//! A publisher that records every call and every answer.
+//! A publisher that records every event it sends and every response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,18 +13,18 @@ use crate::record::{Recorder, What};
 use crate::trouble::Trouble;
 use crate::world::World;
 
-/// What one publisher does.
+/// The workload of one publisher.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// Events a second.
+    /// Events per second.
     pub rate: u32,
-    /// How many keys they have.
+    /// Number of distinct keys.
     pub keys: u64,
-    /// Bytes of each event, beyond its id.
+    /// Bytes of padding after each event's ID.
     pub padding: usize,
-    /// How they are compressed: not at all where their bytes are looked for on a disk.
+    /// Compression codec. Scenarios that search the disk for event bytes use `None`.
     pub codec: Codec,
-    /// How long no acknowledgement may come before the publisher gives up, as a client's setting.
+    /// Time without an ack after which the publisher gives up.
     pub patience: Duration,
 }
 
@@ -34,7 +34,7 @@ impl Default for Load {
     }
 }
 
-/// A publisher at work.
+/// A background task that publishes and records events.
 #[derive(Debug)]
 pub struct Publishing {
     stop: Arc<AtomicBool>,
@@ -42,10 +42,10 @@ pub struct Publishing {
 }
 
 impl Publishing {
-    /// Begins to publish in a region, as publisher `REGION/NUMBER`.
+    /// Starts publishing in `region` under the name `REGION/NUMBER`.
     ///
     /// # Errors
-    /// The world has ended.
+    /// Fails if the cluster has shut down.
     pub fn start(
         world: &World,
         recorder: &Recorder,
@@ -67,10 +67,10 @@ impl Publishing {
         Ok(Self { stop, task: world.clients.spawn(publishes.run())? })
     }
 
-    /// Stops sending; what is under way is waited for.
+    /// Stops sending and waits for the in-flight events.
     ///
     /// # Errors
-    /// It panicked.
+    /// Fails if the task panicked.
     pub fn stop(self, world: &World) -> Result<(), Trouble> {
         self.stop.store(true, Ordering::Release);
         world.clients.join(self.task)
@@ -89,7 +89,7 @@ struct Publishes {
 impl Publishes {
     async fn run(self) {
         let mut next = 0;
-        // A publisher that ended is followed by another; each end is in the record, as an error of its events.
+        // Replace a failed publisher with a new one. Each failure is recorded as an error entry.
         while !self.stop.load(Ordering::Acquire) {
             if let Err(error) = self.publish(&mut next).await {
                 let id = format!("{}/-", self.name);
@@ -103,7 +103,7 @@ impl Publishes {
         let client =
             crate::world::client(self.endpoints.clone(), self.load.patience).map_err(|t| t.to_string())?;
         let options =
-            // Small batches: many of them are under way when something happens.
+            // Use small batches, so that many are in flight when a fault occurs.
             PublisherOptions {
                 batch_bytes: 2048,
                 codec: self.load.codec,
@@ -121,7 +121,7 @@ impl Publishes {
             *next += 1;
             self.recorder.note(What::Call { id: id.clone(), key: key.clone() });
             let value = value(&id, self.load.padding);
-            // A full publisher lets nobody in: whoever stops must not wait for that.
+            // `send` blocks while the publisher's buffer is full, and must not delay `stop` forever.
             let sent = timeout(self.load.patience, publisher.send(Event::new(value).with_key(key))).await;
             match sent {
                 Ok(Ok(delivery)) => {
@@ -136,7 +136,7 @@ impl Publishes {
             self.recorder.note(What::Error { id, error });
         }
         if timeout(self.load.patience, publisher.flush()).await.is_err() {
-            // Dropping it answers all that is left.
+            // Dropping the publisher resolves all remaining deliveries.
             drop(publisher);
         }
         while answers.join_next().await.is_some() {}

@@ -1,4 +1,4 @@
-//! Writes the record.
+//! Records the history in memory and in a JSON Lines file.
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::record::{Entry, What};
 use crate::trouble::{Context as _, Trouble};
 
-/// The record under way; cheap to clone.
+/// A shared handle to the history, which is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     inner: Arc<Inner>,
@@ -30,15 +30,15 @@ struct Inner {
 struct Written {
     file: BufWriter<File>,
     entries: Vec<Entry>,
-    /// The first failure to write.
+    /// The first error from writing the file.
     failed: Option<String>,
 }
 
 impl Recorder {
-    /// Begins a record in this file.
+    /// Starts a history that is written to `path`.
     ///
     /// # Errors
-    /// It cannot be made.
+    /// Fails if the file cannot be created.
     pub fn begin(path: &Path) -> Result<Self, Trouble> {
         let file = BufWriter::new(File::create(path).context(path.display())?);
         let written = Mutex::new(Written { file, entries: Vec::new(), failed: None });
@@ -46,10 +46,10 @@ impl Recorder {
         Ok(Self { inner: Arc::new(Inner { begun: Instant::now(), path: path.to_owned(), written, acks }) })
     }
 
-    /// Notes what happened, now.
+    /// Appends an entry with the current time.
     pub fn note(&self, what: What) {
         let mut written = self.inner.written.lock();
-        // Under the lock, so that times rise from line to line.
+        // Read the time under the lock, so that timestamps never decrease.
         let at = self.inner.begun.elapsed().as_micros() as u64;
         if matches!(what, What::Ack { .. }) {
             self.inner.acks.fetch_add(1, Ordering::Relaxed);
@@ -64,25 +64,25 @@ impl Recorder {
         written.entries.push(entry);
     }
 
-    /// Time since the record began.
+    /// Returns the time since the history started.
     pub fn elapsed(&self) -> Duration {
         self.inner.begun.elapsed()
     }
 
-    /// Acknowledged events so far, of all publishers.
+    /// Returns the number of acks so far, over all publishers.
     pub fn acks(&self) -> u64 {
         self.inner.acks.load(Ordering::Relaxed)
     }
 
-    /// How many entries are of a kind, so far.
+    /// Counts the entries that match `predicate`.
     pub fn count(&self, wanted: impl Fn(&What) -> bool) -> u64 {
         self.inner.written.lock().entries.iter().filter(|entry| wanted(&entry.what)).count() as u64
     }
 
-    /// Everything so far; the file holds it too.
+    /// Flushes the file and returns all entries so far.
     ///
     /// # Errors
-    /// The file could not be written.
+    /// Fails if any write to the file failed.
     pub fn entries(&self) -> Result<Vec<Entry>, Trouble> {
         let mut written = self.inner.written.lock();
         written.file.flush().context(self.inner.path.display())?;

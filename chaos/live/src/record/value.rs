@@ -1,18 +1,18 @@
-//! What an event says: its id, and text that follows from it. So whoever is given a byte that nobody published sees it.
+//! Builds self-checking event values: an ID followed by padding derived from it, so that readers detect any corruption.
 
 use bytes::Bytes;
 
-/// What an event that is not as it was published is called in records.
+/// Prefix of the ID under which a corrupt event is recorded.
 const GARBLED: &str = "garbled";
-/// What raw publishers say.
+/// The fixed padding that raw publishers use.
 pub(crate) const RAW: &str = "raw";
 
-/// The value of an event, with so many bytes beyond its id.
+/// Returns the value for event `id`, with `bytes` bytes of padding.
 pub(crate) fn value(id: &str, bytes: usize) -> String {
     format!("{id} {}", padding(id, bytes))
 }
 
-/// The id of an event with this value; another one, which was never published, if a byte of it is not as it was.
+/// Extracts the event ID from a value. A corrupt value yields an ID that was never published.
 pub(crate) fn event_id(value: Option<&Bytes>) -> String {
     let text = String::from_utf8_lossy(value.map_or(&[][..], |value| value));
     match text.split_once(' ') {
@@ -21,7 +21,7 @@ pub(crate) fn event_id(value: Option<&Bytes>) -> String {
     }
 }
 
-/// Text that no codec makes smaller.
+/// Returns incompressible text derived from `id`.
 fn padding(id: &str, bytes: usize) -> String {
     let seed = id.bytes().fold(0u64, |sum, byte| sum.wrapping_mul(0x0100_0000_01b3) ^ u64::from(byte));
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;

@@ -1,7 +1,5 @@
-//! Runs scenarios one after the other, remembers what is done, prints the table.
-//!
-//! Flows in: names, and how often. Flows out: a table, and whether all is well. Must never count as done what was
-//! interrupted.
+//! Runs scenarios in sequence, persists their results and prints a summary table. An interrupted scenario never counts
+//! as done.
 
 mod result;
 mod state;
@@ -16,7 +14,6 @@ pub use table::table;
 use crate::scenario::{Run, Scenario};
 use crate::trouble::Trouble;
 
-/// Breaches that are printed.
 const SHOWN: usize = 12;
 
 /// Runs one scenario once.
@@ -35,7 +32,7 @@ pub fn run_once(scenario: &Scenario, run: Run, time: u32) -> RunResult {
     RunResult { scenario: scenario.name.to_owned(), time, seed: run.seed, seconds, verdict, ended }
 }
 
-/// The first breaches: a lane that is missing breaks a law with each of its events. The record has them all.
+/// Returns only the first violations, because a missing lane causes one per event. The history has the full data.
 fn some_of(breaches: &[String]) -> String {
     let mut lines: Vec<String> = breaches.iter().take(SHOWN).cloned().collect();
     if breaches.len() > SHOWN {

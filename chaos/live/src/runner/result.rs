@@ -1,34 +1,32 @@
-//! How a run ended.
+//! The result of one scenario run.
 
 use serde::{Deserialize, Serialize};
 
 use crate::laws::Verdict;
 
-/// How a run ended.
+/// Whether a run passed, failed or was skipped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ended {
-    /// Every law held.
+    /// Every invariant held.
     Ok,
-    /// Something was broken.
+    /// An invariant was violated or the run failed with an error.
     Failed(String),
-    /// The machine lacks something.
+    /// The host lacks a prerequisite.
     Skipped(String),
 }
 
 /// One run of one scenario.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RunResult {
-    /// Which.
+    /// Name of the scenario.
     pub scenario: String,
-    /// The how many-th run of it, from 1.
+    /// Repetition number, starting at 1.
     pub time: u32,
-    /// Where its chance came from.
+    /// The random seed, for reproducing the run.
     pub seed: u64,
-    /// How long it took.
+    /// Duration of the run.
     pub seconds: f64,
-    /// What was counted.
     pub verdict: Verdict,
-    /// How it ended.
     pub ended: Ended,
 }

@@ -1,4 +1,4 @@
-//! What was done before an interruption: a file with a line for each run that came to its end.
+//! Persists one line per completed scenario run, so that an interrupted session can resume.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -7,24 +7,24 @@ use std::path::{Path, PathBuf};
 use crate::runner::RunResult;
 use crate::trouble::{Context as _, Trouble};
 
-/// The runs that are done.
+/// The completed runs and the file that stores them.
 #[derive(Debug)]
 pub struct State {
     path: PathBuf,
-    /// In the order in which they ended.
+    /// Results in completion order.
     pub done: Vec<RunResult>,
 }
 
 impl State {
-    /// Goes on with this file, or begins it anew.
+    /// Opens the file, keeping its results only if `resume` is set.
     ///
     /// # Errors
-    /// It cannot be read or written.
+    /// Fails if the file cannot be read or written.
     pub fn open(path: &Path, resume: bool) -> Result<Self, Trouble> {
         let mut done = Vec::new();
         if resume && path.exists() {
             let text = std::fs::read_to_string(path).context(path.display())?;
-            // A line that was cut short by the interruption is a run that did not end.
+            // Ignore a line that the interruption truncated, so that its run is repeated.
             done = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
         }
         if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
@@ -36,23 +36,23 @@ impl State {
         Ok(state)
     }
 
-    /// Begins anew.
+    /// Discards all results.
     ///
     /// # Errors
-    /// The file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn anew(self) -> Result<Self, Trouble> {
         Self::open(&self.path, false)
     }
 
-    /// Whether this run is done.
+    /// Returns whether this repetition of `scenario` has completed.
     pub fn has(&self, scenario: &str, time: u32) -> bool {
         self.done.iter().any(|run| run.scenario == scenario && run.time == time)
     }
 
-    /// One more is done.
+    /// Appends a result and syncs the file.
     ///
     /// # Errors
-    /// The file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn add(&mut self, run: RunResult) -> Result<(), Trouble> {
         let mut file = OpenOptions::new().append(true).open(&self.path).context(self.path.display())?;
         file.write_all(line(&run)?.as_bytes()).context(self.path.display())?;

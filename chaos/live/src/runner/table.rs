@@ -1,13 +1,13 @@
-//! The table that a person reads.
+//! Formats the summary table of scenario runs.
 
 use std::fmt::Write as _;
 
 use crate::runner::{Ended, RunResult};
 
-/// What a row says of a failure; the run itself said it whole.
+/// Failure reasons are truncated to this length. The run has already printed them in full.
 const WHY: usize = 120;
 
-/// A row for each run, and a line that counts them.
+/// Returns one row per run, followed by the totals.
 pub fn table(runs: &[RunResult]) -> String {
     let mut text = format!(
         "{:<26} {:>8} {:>12} {:>6} {:>8} {:>7} {:>12} {:>7}  result\n",

@@ -1,4 +1,4 @@
-//! Which scenarios there are.
+//! The list of all scenarios.
 
 use crate::laws::Verdict;
 use crate::scenario::{
@@ -8,18 +8,17 @@ use crate::scenario::{
 };
 use crate::trouble::Trouble;
 
-/// A scenario.
+/// A named fault scenario.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
-    /// The fault's number in docs/internals/invariants.md, and what it is.
+    /// The fault's number in docs/internals/invariants.md, followed by a short description.
     pub name: &'static str,
-    /// What must hold, beyond the laws.
+    /// The behaviour that the scenario checks in addition to the common invariants.
     pub promise: &'static str,
-    /// Runs it.
     pub run: fn(Run) -> Result<Verdict, Trouble>,
 }
 
-/// All of them, in the order of their faults.
+/// Returns all scenarios, ordered by fault number.
 pub fn all() -> Vec<Scenario> {
     let row = |name, promise, run| Scenario { name, promise, run };
     vec![

@@ -1,5 +1,5 @@
-//! Fault 13: clocks ten minutes off, in both directions, and jumping back, and a clock that is ten years ahead. No law is broken, and retention
-//! drops nothing that is young.
+//! Fault 13: clocks that are ten minutes ahead or behind and jump back, and a clock that is ten years ahead. The
+//! invariants must hold, and retention must not delete recent events.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -16,15 +16,15 @@ use crate::world::Plan;
 const STEPS: [i64; 8] = [600, 0, -600, 600, -30, 30, -600, 0];
 const TEN_YEARS: i64 = 3652 * 24 * 3600;
 const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
-/// What is kept is looked at so often, and several times within a pause.
+/// Runs the retention check often enough to happen several times during `RETENTION_WAIT`.
 const OFTEN: &[(&str, &str)] = &[("retention_check_every", "200ms")];
 const LOOKS: Duration = Duration::from_millis(1500);
-/// What a node says as it looks at what is kept by a clock that has jumped.
+/// Message that a node logs when a retention check finds that its clock has jumped.
 const DOUBTED: &str = "the clock jumped forward";
-/// A busy machine takes its time.
+/// Generous, to allow for a busy machine.
 const SEEN_WITHIN: Duration = Duration::from_secs(60);
 
-/// Runs it.
+/// Steps each node's clock in turn, with occasional restarts.
 pub fn run(run: Run) -> Outcome {
     let plan = Plan { clocks: true, ..Plan::default() };
     Stage::play(run, plan, Load::default(), |stage| {
@@ -36,7 +36,7 @@ pub fn run(run: Run) -> Outcome {
             if round == 0 {
                 steps_are_seen(stage, seconds)?;
             }
-            // A restart reads what was stored by another clock.
+            // A restart replays data that was written with a different clock offset.
             if stage.rng.random_bool(0.3) {
                 stage.world.kill(&[victim])?;
                 stage.start_again(&[victim])?;
@@ -47,7 +47,8 @@ pub fn run(run: Run) -> Outcome {
     })
 }
 
-/// A clock ten years ahead, over restarts, and then right again, while events are kept for a week: none goes, in any region.
+/// Sets a clock ten years ahead, across restarts, and then corrects it. With a week of retention, no region may delete
+/// an event.
 pub fn ten_years_ahead(run: Run) -> Outcome {
     let plan = Plan { clocks: true, storage: OFTEN, ..Plan::default() };
     Stage::play(run, plan, Load::default(), |stage| {
@@ -63,12 +64,13 @@ pub fn ten_years_ahead(run: Run) -> Outcome {
             stage.wait_acks_of(&region, 30, SEEN_WITHIN)?;
             stage.nothing_was_dropped()?;
 
-            // In order at first: a node that is killed before its index was ever flushed knows no other time than that of its newest event.
+            // Stop gracefully first: a node killed before its first index flush knows no time other than that of its
+            // newest event.
             stage.world.node_mut(victim).signal(Signal::TERM);
             stage.world.node_mut(victim).wait_gone(SEEN_WITHIN)?;
             stage.start_again(&[victim])?;
             stage.wait_acks_of(&region, 30, SEEN_WITHIN)?;
-            // The clock of the other one is right, and it has events from ten years ahead.
+            // Also restart a second node, whose clock is correct but which has events from ten years ahead.
             let both = [victim, (victim + 1) % stage.world.nodes()];
             stage.world.kill(&both)?;
             stage.start_again(&both)?;
@@ -97,7 +99,7 @@ fn keep_for_a_week(stage: &Stage) -> Result<(), Trouble> {
     })?
 }
 
-/// Waits until a node has looked at what is kept by its wrong clock.
+/// Waits until the node has run a retention check with its wrong clock.
 fn is_doubted(stage: &Stage, index: usize) -> Result<(), Trouble> {
     let until = Instant::now() + SEEN_WITHIN;
     while !stage.world.node(index).log().contains(DOUBTED) {
@@ -109,7 +111,7 @@ fn is_doubted(stage: &Stage, index: usize) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// The tool itself: an event is stamped by the wrong clock, as soon as that node has taken one.
+/// Verifies the fault injection by waiting for an event stamped with the skewed clock.
 fn steps_are_seen(stage: &Stage, seconds: i64) -> Result<(), Trouble> {
     let begun = Instant::now();
     loop {

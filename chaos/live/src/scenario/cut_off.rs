@@ -1,5 +1,5 @@
-//! Fault 2: power is lost on A, which had not yet synced what the others acknowledged for it; B is paused, C cut off. A
-//! alone leads nothing; with one of the others back there is one history, which holds all that was acknowledged.
+//! Fault 2: node A loses power before syncing events that the others acknowledged, while B is paused and C is isolated.
+//! A must not lead on its own. Once another node returns, there must be one history with all acknowledged events.
 
 use std::time::Duration;
 
@@ -17,12 +17,11 @@ use crate::world::DiskKind;
 const ALONE: Duration = Duration::from_secs(4);
 const BACK_WITHIN: Duration = Duration::from_secs(40);
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, plan(DiskKind::Power), Load::default(), |stage| {
         for round in 0..run.rounds(6, 2) {
             let leader = stage.leader()?;
-            // The leader, and then a follower.
+            // Alternate between the leader and a follower.
             let a = if round % 2 == 0 { leader } else { stage.others(leader)[stage.rng.random_range(0..2)] };
             let (b, c) = match stage.others(a)[..] {
                 [one, two] if stage.rng.random_bool(0.5) => (two, one),
@@ -30,7 +29,7 @@ pub fn run(run: Run) -> Outcome {
                 _ => return Err(Trouble::tool("the region has three nodes")),
             };
             hold(stage, a)?;
-            // Acknowledged without A.
+            // These events are acknowledged without A.
             stage.wait_acks_of("us", 60, Duration::from_secs(30))?;
             stage.pause(600);
             stage.world.node_mut(b).signal(Signal::STOP);
@@ -41,7 +40,7 @@ pub fn run(run: Run) -> Outcome {
             stage.cut_power(&[a])?;
             stage.step(format!("{} is paused, {} is cut off", stage.name(b), stage.name(c)));
             stage.world.launch(a)?;
-            // Answers that were on their way.
+            // Let in-flight acks arrive.
             std::thread::sleep(Duration::from_millis(500));
             stage.no_acks(ALONE)?;
             let leads = stage.world.leading(US)?.led_by(a);

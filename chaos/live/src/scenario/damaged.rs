@@ -1,4 +1,4 @@
-//! What scenarios of damaged files need: which events lie where, what a node says of its damage, and what it gives out.
+//! Helpers for corruption scenarios: locating events on disk, reading damage metrics and checking what a node serves.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,30 +14,30 @@ use crate::scenario::Stage;
 use crate::scenario::stage::STREAM;
 use crate::trouble::{Context as _, Trouble};
 
-/// What is acknowledged for so long is applied everywhere that is well.
+/// Time after which an acknowledged event is applied on every healthy node.
 const SETTLED: Duration = Duration::from_secs(4);
 const READ_WITHIN: Duration = Duration::from_secs(30);
 const REPAIRED_WITHIN: Duration = Duration::from_secs(90);
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Events whose bytes can be found on a disk.
+/// Returns an uncompressed load, so that event bytes can be found on disk.
 pub(super) fn plain() -> Load {
     Load { codec: Codec::None, ..Load::default() }
 }
 
-/// What a node counts.
+/// A node's corruption metrics.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Counts {
-    /// Shards that may have lost their ends.
+    /// Number of shards that may have lost their tails.
     pub shards: u64,
-    /// Frames that it does not give out.
+    /// Number of frames that the node refuses to serve.
     pub quarantined: u64,
-    /// Frames that it has stored again.
+    /// Number of frames restored from another node.
     pub repaired: u64,
 }
 
-/// An event, and where it lies on one node's disk.
+/// An event and its location on one node's disk.
 #[derive(Clone, Debug)]
 pub(super) struct Lying {
     pub id: String,
@@ -49,7 +49,7 @@ pub(super) struct Lying {
 }
 
 impl Stage {
-    /// Whose files are damaged: a follower's, a leader's, and those of the region that mirrors, on one node.
+    /// Picks the node to corrupt: a follower for 0, the leader for 1, and otherwise the mirror region's node.
     pub(super) fn victim(&mut self, number: u32) -> Result<usize, Trouble> {
         let leader = self.leader()?;
         match number {
@@ -62,7 +62,8 @@ impl Stage {
         }
     }
 
-    /// So many more events of `us` are acknowledged, and applied wherever they ever will be; gives when they were.
+    /// Waits for `more` acks in `us` and for those events to be applied. Returns the time at which they were
+    /// acknowledged.
     pub(super) fn settle(&self, more: u64) -> Result<Duration, Trouble> {
         self.wait_acks_of("us", more, Duration::from_secs(60))?;
         let acknowledged = self.recorder.elapsed();
@@ -70,7 +71,8 @@ impl Stage {
         Ok(acknowledged)
     }
 
-    /// The events of `us` that were acknowledged before and that a node's volume holds in one place, file by file.
+    /// Returns the `us` events acknowledged earlier than `before` that occur exactly once in the node's volume, sorted
+    /// by file and offset.
     pub(super) fn lying(&self, index: usize, before: Duration) -> Result<Vec<Lying>, Trouble> {
         let until = before.as_micros() as u64;
         let words: Words = find_words(&self.world.node(index).data().join("volume"), b"us/0/")?;
@@ -88,7 +90,7 @@ impl Stage {
         Ok(lying)
     }
 
-    /// What a node counts now; none: it does not answer.
+    /// Returns the node's damage metrics, or `None` if it is unreachable.
     pub(super) fn counts(&self, index: usize) -> Option<Counts> {
         let count = |name| self.world.metric(index, name, "").map(|value| value as u64);
         Some(Counts {
@@ -98,10 +100,10 @@ impl Stage {
         })
     }
 
-    /// What a node gives to a reader, of which every event is where it was acknowledged, and as it was published.
+    /// Reads from one node and checks that every event is intact and at its acknowledged position.
     ///
     /// # Errors
-    /// One is not.
+    /// Fails if an event is corrupt or misplaced.
     pub(super) fn gives(&self, index: usize, within: Duration) -> Result<Reading, Trouble> {
         let reading = read_node(&self.world, index, STREAM, within)?;
         let mut places: BTreeMap<String, (String, u64)> = BTreeMap::new();
@@ -128,13 +130,13 @@ impl Stage {
         Ok(reading)
     }
 
-    /// Whether a node's region has no other.
+    /// Returns whether the node is the only one in its region.
     pub(super) fn is_single(&self, index: usize) -> bool {
         self.world.nodes_of(self.world.node(index).place().0).len() == 1
     }
 
-    /// Waits until a node gives everything, and nothing of it is damaged any more. But where a region's own shards have a
-    /// single replica: those stay closed that may have had something, hidden in the damage, of which nothing follows it.
+    /// Waits until the node serves everything and reports no damage. In a single-node region, damaged home shards are
+    /// tolerated: a shard stays closed if the damage may hide its last frames.
     pub(super) fn wait_repaired(&self, index: usize) -> Result<Counts, Trouble> {
         let until = Instant::now() + REPAIRED_WITHIN;
         loop {
@@ -157,7 +159,7 @@ impl Stage {
         }
     }
 
-    /// How far a node's lanes go, as soon as it says so.
+    /// Returns the extent of each of the node's lanes, retrying until it responds.
     pub(super) fn extents(&self, index: usize) -> Result<BTreeMap<String, LaneExtent>, Trouble> {
         let endpoint = self.world.endpoint(index);
         let lanes = self.world.clients.run(async move {
@@ -167,7 +169,7 @@ impl Stage {
         Ok(lanes.into_iter().map(|extent| (lane_name(&extent.lane), extent)).collect())
     }
 
-    /// Reads a part of a lane on a node's disk.
+    /// Has the node compute the digest of a lane range from its disk.
     pub(super) fn digest(
         &self,
         index: usize,

@@ -1,5 +1,5 @@
-//! Faults 32 and 35: a leader is cut off from its region, goes on taking what clients send, and is deposed. It comes back
-//! with frames that were never committed, is cut, and stores the new epoch's frames in their place. Then power is lost.
+//! Faults 32 and 35: a leader is partitioned from its region, keeps accepting writes and is deposed. It rejoins with
+//! uncommitted frames, which are truncated and replaced by those of the new epoch. Then power is lost.
 
 use std::time::Duration;
 
@@ -17,23 +17,24 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::Trouble;
 use crate::world::DiskKind;
 
-/// Frames that the one that is cut off gets into each lane's shard: more than the others write meanwhile.
+/// Frames sent to each partition on the isolated leader, more than the others write in the meantime.
 const STALE: u64 = 300;
 const BACK_WITHIN: Duration = Duration::from_secs(40);
 const ON_THEIR_WAY: Duration = Duration::from_millis(300);
-/// A disk on which the difference between "had it" and "has it now" can be seen.
+/// Sync delay that makes the gap between receiving a frame and persisting it observable.
 const SLOW: Duration = Duration::from_millis(250);
-/// One on which there is always something under way.
+/// Sync delay that keeps a write in progress at all times.
 const BUSY: Duration = Duration::from_millis(25);
 
-/// A leader that was deposed, and what it took that no majority ever got.
+/// A deposed leader and the publishes it accepted that never reached a majority.
 struct Deposed {
     old: usize,
     taken: Vec<JoinHandle<Result<bool, Trouble>>>,
 }
 
 impl Deposed {
-    /// Cuts the leader off from the other nodes, not from clients; returns when others acknowledge in all lanes.
+    /// Partitions the leader from the other nodes but not from clients. Returns once other nodes acknowledge in all
+    /// lanes.
     fn make(stage: &mut Stage) -> Result<Self, Trouble> {
         let leading = stage.wait_well()?;
         let old = leading.most().ok_or_else(|| Trouble::broken("nobody leads"))?;
@@ -41,7 +42,7 @@ impl Deposed {
             stage.world.cut(old, other)?;
             stage.world.cut(other, old)?;
         }
-        // Acknowledgements that were on their way are not others'.
+        // Wait out in-flight acks, so that they are not attributed to the new leaders.
         std::thread::sleep(ON_THEIR_WAY);
         let since = stage.recorder.elapsed();
         let raw = Raw::of_node(stage, old)?;
@@ -60,7 +61,8 @@ impl Deposed {
         Ok(Self { old, taken })
     }
 
-    /// What became of what it took. None of it may be acknowledged by itself; where it is acknowledged, the laws look.
+    /// Awaits the pending publishes. The old leader must not acknowledge any on its own; the invariants verify those
+    /// that were acknowledged.
     fn settle(self, stage: &Stage) -> Result<(), Trouble> {
         let (mut acked, mut refused) = (0, 0);
         for taken in self.taken {
@@ -76,8 +78,8 @@ impl Deposed {
     }
 }
 
-/// Fault 32: frames of its own epoch, as many as the new one has, are not counted for those. The new leader has it alone to
-/// make a majority with, and both are lost with the first acknowledgement.
+/// Fault 32: frames from the old epoch must not count as the new epoch's frames at the same positions. The new leader
+/// needs the deposed node for its majority, and both lose power at the first ack.
 pub fn stale_frames(run: Run) -> Outcome {
     Stage::play(run, plan(DiskKind::Power), Load::default(), |stage| {
         for _ in 0..run.rounds(5, 1) {
@@ -90,7 +92,7 @@ pub fn stale_frames(run: Run) -> Outcome {
             let third = others.iter().copied().find(|index| *index != new);
             let third = third.ok_or_else(|| Trouble::tool("no third node"))?;
             stage.world.node_mut(third).signal(Signal::STOP);
-            // What was on its way.
+            // Let in-flight messages arrive.
             std::thread::sleep(Duration::from_millis(700));
             stage.world.node(old).power()?.slow_syncs(Some((VOLUME, SLOW)));
             stage.world.cuts.heal_all()?;
@@ -123,7 +125,7 @@ pub fn stale_frames(run: Run) -> Outcome {
     })
 }
 
-/// Fault 35: the replay after the power loss yields what was stored last, at no time a frame that was cut.
+/// Fault 35: replay after a power loss must yield the frames that were stored last, and never a truncated one.
 pub fn cut_then_stored(run: Run) -> Outcome {
     Stage::play(run, plan(DiskKind::Power), Load::default(), |stage| {
         for round in 0..run.rounds(6, 1) {
@@ -133,7 +135,7 @@ pub fn cut_then_stored(run: Run) -> Outcome {
             stage.world.cuts.heal_all()?;
             let most = if stage.rng.random_bool(0.5) { 400 } else { 2500 };
             stage.pause(most);
-            // Every other time all of its region lose power with it.
+            // In every other round, the whole region loses power.
             let victims = if round % 2 == 0 { vec![old] } else { stage.world.nodes_of(US) };
             stage.cut_power(&victims)?;
             stage.world.node(old).power()?.slow_syncs(None);
@@ -147,7 +149,7 @@ pub fn cut_then_stored(run: Run) -> Outcome {
 }
 
 impl Stage {
-    /// Waits for one more acknowledgement of a region's publisher, and looks very often.
+    /// Waits for the next ack of the region's publisher, polling at a short interval.
     fn wait_acks_of_any(&self, region: &str, within: Duration) -> Result<(), Trouble> {
         let (before, until) = (self.acks_of(region), std::time::Instant::now() + within);
         while self.acks_of(region) == before {

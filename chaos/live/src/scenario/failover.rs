@@ -1,5 +1,5 @@
-//! Fault 17 in a region of three: leaders are killed again and again while idempotent publishers retry, and a batch that
-//! was acknowledged is retried at another node under another leader.
+//! Fault 17 in a three-node region: leaders are killed repeatedly while idempotent publishers retry. An acknowledged
+//! batch is retried at another node under a new leader.
 
 use std::time::Duration;
 
@@ -18,7 +18,6 @@ const EVENTS: u64 = 3;
 const BACK_WITHIN: Duration = Duration::from_secs(30);
 const TRIES: usize = 40;
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, plan(DiskKind::Plain), Load::default(), |stage| {
         let mut raw = Raw::of_node(stage, 0)?;
@@ -31,7 +30,7 @@ pub fn run(run: Run) -> Outcome {
             sequence += EVENTS as i32;
             raw.turn_to(stage, victim);
             let first = acknowledged(raw.publish(stage, &batch)?)?;
-            // One more goes on its way, and its leader dies at some moment of it.
+            // Kill the leader at a random point while another batch is in flight.
             let under_way = raw.batch(&stage.recorder, Some(Producer { id, epoch, sequence }), EVENTS);
             sequence += EVENTS as i32;
             let sent = raw.send(stage, &under_way)?;
@@ -56,7 +55,7 @@ pub fn run(run: Run) -> Outcome {
     })
 }
 
-/// As a client does: refused while there is no leader, it tries again.
+/// Retries a batch while it is rejected for lack of a leader, as a client would.
 fn until_acknowledged(
     stage: &Stage,
     raw: &Raw,

@@ -1,7 +1,8 @@
-//! Fault 38: a leader is fenced, and one of its followers is not. It acknowledges nothing with that one.
+//! Fault 38: a leader is fenced but one of its followers is not. The leader must not acknowledge anything with that
+//! follower.
 //!
-//! The follower F cannot reach the driver of placement D, and L stands still until D takes it for dead. When L goes on,
-//! placement can decide again: L and D promise a new epoch, F still follows L in the old one.
+//! Follower F cannot reach placement driver D, and leader L is paused until D declares it dead. When L resumes,
+//! placement has a majority again: L and D promise a new epoch, while F still follows L in the old one.
 
 use std::time::Duration;
 
@@ -16,7 +17,6 @@ use crate::world::DiskKind;
 const STOPPED: Duration = Duration::from_millis(2500);
 const BACK_WITHIN: Duration = Duration::from_secs(20);
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, plan(DiskKind::Plain), Load::default(), |stage| {
         for _ in 0..run.rounds(6, 2) {

@@ -1,4 +1,4 @@
-//! How long a lane goes without an acknowledgement when leaders die or stand still, at default settings.
+//! Measures how long a lane goes without an ack when its leader is killed or paused, with default settings.
 
 use std::time::{Duration, Instant};
 
@@ -12,12 +12,12 @@ use crate::world::DiskKind;
 
 const BACK_WITHIN: Duration = Duration::from_secs(40);
 
-/// Leaders killed.
+/// Measures failover after SIGKILL.
 pub fn kill(run: Run) -> Outcome {
     measure(run, Signal::KILL)
 }
 
-/// Leaders stopped.
+/// Measures failover after SIGSTOP.
 pub fn stop(run: Run) -> Outcome {
     measure(run, Signal::STOP)
 }
@@ -25,14 +25,14 @@ pub fn stop(run: Run) -> Outcome {
 fn measure(run: Run, signal: Signal) -> Outcome {
     let what = if signal == Signal::KILL { "killed" } else { "stopped" };
     Stage::play(run, plan(DiskKind::Plain), Load::default(), |stage| {
-        // Those who led most shards alone, those who drove placement too, and those who did that alone.
+        // Each stall, and whether the victim was the placement driver.
         let mut stalls: Vec<(Duration, bool)> = Vec::new();
         for round in 0..run.rounds(20, 3) {
             let leading = stage.wait_well()?;
             let driver = stage.world.driver(US)?;
             let most = leading.most().ok_or_else(|| Trouble::broken("nobody leads"))?;
             let victim = if round % 4 == 3 { driver } else { most };
-            // So that one fault's traces are not the next one's.
+            // Wait so that the previous fault does not affect this measurement.
             std::thread::sleep(Duration::from_millis(1000));
             stage.pause(500);
             let since = stage.recorder.elapsed();
@@ -51,7 +51,7 @@ fn measure(run: Run, signal: Signal) -> Outcome {
                 stage.world.node_mut(victim).wait_gone(Duration::from_secs(10))?;
                 stage.start_again(&[victim])?;
             } else {
-                // Long enough that it is taken for dead.
+                // Stay paused long enough to be declared dead.
                 std::thread::sleep(Duration::from_secs(4).saturating_sub(begun.elapsed()));
                 stage.world.node_mut(victim).signal(Signal::CONT);
             }

@@ -1,6 +1,5 @@
-//! Fault 4: bits flip in frames on one of a shard's nodes, of which the others are whole: of the same region, or of
-//! another. Such a frame is never given out, by a node that is left alone with it neither; it is stored again from
-//! another node, and a metric counts it.
+//! Fault 4: bits flip in frames on one node, while intact copies exist in the same or another region. A corrupt frame
+//! must never be served, even by an isolated node. It must be repaired from another node and counted in a metric.
 
 use std::time::Duration;
 
@@ -14,14 +13,13 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::Trouble;
 use crate::world::DiskKind;
 
-/// Frames in which a bit flips, each round.
+/// Number of frames corrupted in each round.
 const FLIPS: usize = 4;
-/// Events so far apart by their numbers are never in one frame: a batch is closed at 2 KiB.
+/// Events whose numbers differ by this much are never in the same frame, because batches close at 2 KiB.
 const APART: u64 = 150;
 const ALONE_WITHIN: Duration = Duration::from_secs(6);
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, plan(DiskKind::Plain), plain(), |stage| {
         for round in 0..run.rounds(9, 3) {
@@ -41,10 +39,10 @@ pub fn run(run: Run) -> Outcome {
     })
 }
 
-/// On a disk that is in use. At first nobody can help; then all can.
+/// Corrupts a running node's disk while the node is isolated, then reconnects it for repair.
 fn under_it(stage: &mut Stage, victim: usize, settled: Duration) -> Result<(), Trouble> {
     let name = stage.name(victim);
-    // What a node has taken in since its start it may give from memory.
+    // Restart first, because a node may serve events received since its start from memory.
     stop(stage, victim, Signal::TERM)?;
     stage.start_again(&[victim])?;
     stage.wait_well()?;
@@ -73,7 +71,7 @@ fn under_it(stage: &mut Stage, victim: usize, settled: Duration) -> Result<(), T
     Ok(())
 }
 
-/// On a disk that is not in use, and found at the start or when it is read.
+/// Corrupts a stopped node's disk. The damage is detected at start-up or on read.
 fn while_down(stage: &mut Stage, victim: usize, settled: Duration, signal: Signal) -> Result<(), Trouble> {
     stop(stage, victim, signal)?;
     let hit = flip(stage, victim, settled)?;
@@ -81,7 +79,8 @@ fn while_down(stage: &mut Stage, victim: usize, settled: Duration, signal: Signa
     let repaired = stage.wait_repaired(victim)?.repaired;
     let how = if signal == Signal::TERM { "its end in order" } else { "a kill" };
     stage.step(format!("it is back after {how}; {repaired} frames are repaired"));
-    // What it had applied when it was killed is not always in its index; of that it takes the rest anew.
+    // After a kill, the index may lack some applied frames, and those are fetched again instead of counted as
+    // repaired.
     if signal == Signal::TERM && repaired < hit.len() as u64 {
         return Err(Trouble::broken(format!("{} frames were hit, {repaired} are counted", hit.len())));
     }
@@ -93,7 +92,7 @@ fn stop(stage: &mut Stage, victim: usize, signal: Signal) -> Result<(), Trouble>
     stage.world.node_mut(victim).wait_gone(ENDS_WITHIN)
 }
 
-/// Flips a bit in some frames, somewhere in an event of each.
+/// Flips one bit inside an event in each of several frames.
 fn flip(stage: &mut Stage, victim: usize, settled: Duration) -> Result<Vec<Lying>, Trouble> {
     let mut left = stage.lying(victim, settled)?;
     let mut hit: Vec<Lying> = Vec::new();

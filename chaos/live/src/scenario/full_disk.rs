@@ -1,5 +1,6 @@
-//! Fault 10: a disk is full. Publishes are refused before they have an offset, reading goes on, and when there is room
-//! again all goes on without a restart. Of several nodes' one disk: others lead, and nothing is refused for long.
+//! Fault 10: a disk fills up. Publishes must be rejected before they get an offset, reads must continue, and writes
+//! must resume without a restart once space is freed. If only one of several nodes is full, the others take over and
+//! publishing continues.
 
 use std::time::{Duration, Instant};
 
@@ -11,18 +12,18 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::Trouble;
 use crate::world::{DiskKind, Plan};
 
-/// The 256 MiB that the volume leaves for index and catalog, and room for all that the scenario publishes.
+/// Disk size: the 256 MiB that the volume reserves for index and catalog, plus everything that the scenario publishes.
 const MEBIBYTES: u64 = 1200;
-/// Besides what the node has set aside.
+/// Space left after filling, in addition to what the node has preallocated.
 const LEFT: u64 = 8 << 20;
-/// What the volume leaves free beside that, and two files.
+/// Free space needed to resume: the rest of the volume's reserve plus two files.
 const ENOUGH: u64 = 200 << 20;
 const FULL_WITHIN: Duration = Duration::from_secs(120);
 const WHILE_FULL: Duration = Duration::from_secs(5);
-/// One more than a shard has replicas, so that a shard can be moved to the one that is full.
+/// One more than the replication factor, so that a move to the full node can be attempted.
 const NODES: u8 = 4;
 
-/// Runs it.
+/// Fills the disk of a single-node region.
 pub fn run(run: Run) -> Outcome {
     let plan = Plan { disk: DiskKind::Small(MEBIBYTES), ..Plan::default() };
     let load = Load { padding: 10_000, rate: 100, ..Load::default() };
@@ -34,7 +35,7 @@ pub fn run(run: Run) -> Outcome {
             let raw = Raw::new(stage, 1)?;
             let until = Instant::now() + FULL_WITHIN;
             let refused = loop {
-                // One event of one producer after another: each call has one answer.
+                // Publish single events in sequence, so that each call has exactly one result.
                 match raw.publish_plain(stage)? {
                     Ok(_) if Instant::now() > until => {
                         return Err(Trouble::tool("the disk is not full in time"));
@@ -47,7 +48,7 @@ pub fn run(run: Run) -> Outcome {
                 return Err(Trouble::broken(format!("a full disk is answered by {refused}")));
             }
             stage.step(format!("refused: {refused}"));
-            // Reading goes on, from the start to the end.
+            // The whole stream must remain readable.
             let events: usize =
                 read_lanes(&stage.world, 1, super::stage::STREAM)?.values().map(Vec::len).sum();
             stage.step(format!("{events} events are read in us meanwhile"));
@@ -62,7 +63,7 @@ pub fn run(run: Run) -> Outcome {
     })
 }
 
-/// Of the nodes of a region one has a full disk: it leads nothing any more, and is given nothing.
+/// Fills the disk of one node in a larger region. That node must lose all leaderships and receive no new replicas.
 pub fn one_of_several(run: Run) -> Outcome {
     let plan = Plan::quorum(NODES, DiskKind::Small(MEBIBYTES));
     let load = Load { padding: 10_000, rate: 100, ..Load::default() };
@@ -93,7 +94,7 @@ pub fn one_of_several(run: Run) -> Outcome {
     })
 }
 
-/// No shard can be moved to it.
+/// Checks that moving a shard to the full node is rejected.
 fn is_given_nothing(stage: &Stage, full: usize) -> Result<(), Trouble> {
     let leading = stage.wait_well()?;
     let node = full as u32 + 1;

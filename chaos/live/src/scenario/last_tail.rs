@@ -1,7 +1,7 @@
-//! Fault 3: two of three replicas are gone, and the last one left has lost its tail, of what was acknowledged with its help:
-//! its disk said yes and did nothing. Its shards are unavailable, and nothing is truncated, neither in its region nor in
-//! the one that mirrors it. With another replica back, or both where it knows of its loss, there is one history, which holds all
-//! that was acknowledged.
+//! Fault 3: two of three replicas are down, and the last has lost acknowledged events because its disk ignored syncs.
+//!
+//! Its shards must be unavailable, and nothing may be truncated in its region or the mirror. Once another replica
+//! returns (both, if the node knows of its loss), there must be one history with all acknowledged events.
 
 use std::time::Duration;
 
@@ -15,22 +15,22 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::Trouble;
 use crate::world::DiskKind;
 
-/// The region that mirrors.
+/// Number of the mirror region.
 const EU: u8 = 2;
 const ALONE: Duration = Duration::from_secs(4);
 const BACK_WITHIN: Duration = Duration::from_secs(40);
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, plan(DiskKind::Power), Load::default(), |stage| {
         for round in 0..run.rounds(6, 1) {
-            // A leader, and then a follower.
+            // Alternate between the leader and a follower.
             let leader = stage.leader()?;
             let last = if round % 2 == 0 { leader } else { stage.others(leader)[0] };
             let others = stage.others(last);
             stage.world.node(last).power()?.lie_about_syncs(VOLUME);
             stage.wait_acks_of("us", 60, Duration::from_secs(30))?;
-            // What it has helped to acknowledge, the others get as well: to lose the disks of a majority is another fault.
+            // Let the other replicas get everything that this node helped to acknowledge. Losing it on a majority is a
+            // different fault.
             stage.world.isolate(last)?;
             stage.step(format!("the disk of {} lies; it is cut off", stage.name(last)));
             let cut_off = stage.recorder.elapsed();
@@ -51,7 +51,7 @@ pub fn run(run: Run) -> Outcome {
                 stage.name(last)
             ));
             stage.world.launch(last)?;
-            // Answers that were on their way.
+            // Let in-flight acks arrive.
             std::thread::sleep(Duration::from_millis(500));
             stage.no_acks(ALONE)?;
             if !stage.world.node_mut(last).runs() {
@@ -67,8 +67,8 @@ pub fn run(run: Run) -> Outcome {
                     return Err(Trouble::broken(format!("eu does not hold what it held of {lane}")));
                 }
             }
-            // Its index may have been flushed while its disk lied. Then it knows that it lost something, and counts in no election
-            // until a leader has made that good: one other is no majority.
+            // If the index was flushed while syncs were ignored, the node knows that it lost data. It then does not
+            // count in elections until a leader has repaired it, so one other node is not a majority.
             let counts = stage.counts(last).ok_or_else(|| Trouble::broken("it tells no metrics"))?;
             let first = stage.rng.random_range(0..2);
             stage.world.launch(others[first])?;

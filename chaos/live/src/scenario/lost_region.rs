@@ -1,5 +1,5 @@
-//! Fault 21: a region is cut off, goes on publishing, and is lost; the others go on; it returns. Its unmirrored tail
-//! arrives late and whole.
+//! Fault 21: a region is partitioned, keeps publishing and then goes down, while the others continue. After it returns,
+//! its unmirrored tail must arrive complete.
 
 use std::time::Duration;
 
@@ -7,7 +7,6 @@ use crate::record::Load;
 use crate::scenario::{Outcome, Run, Stage};
 use crate::world::Plan;
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, Plan::default(), Load::default(), |stage| {
         for round in 0..run.rounds(3, 1) {
@@ -16,7 +15,7 @@ pub fn run(run: Run) -> Outcome {
             let number = stage.world.node(victim).place().0;
             stage.world.relay.change_region(number, |profile| profile.up = false);
             stage.step(format!("{region} is cut off"));
-            // This is what nobody else has when it is lost.
+            // No other region has these events when this one goes down.
             stage.wait_acks_of(&region, 200, Duration::from_secs(20))?;
             stage.world.kill(&[victim])?;
             stage.fault(format!("{region} is lost"));

@@ -1,5 +1,5 @@
-//! Fault 6: a stretch in the middle of a node's volume is garbled, with good frames after it. What was applied stays where
-//! it is, behind the damage too, and what is damaged is stored again from another node; nothing is cut.
+//! Fault 6: a range in the middle of a node's volume is corrupted, with intact frames after it. Nothing may be
+//! truncated: the later frames must stay, and the damaged ones must be repaired from another node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,19 +15,19 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::Trouble;
 use crate::world::DiskKind;
 
-/// Up to so many bytes, with headers of rounds among them.
+/// Large enough for the range to include round headers.
 const MOST: usize = 96 << 10;
 const LEAST: usize = 512;
-/// Events that lie after the damage, at least.
+/// Minimum number of intact events after the damage.
 const AFTER: usize = 60;
 const ALONE_WITHIN: Duration = Duration::from_secs(5);
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, plan(DiskKind::Plain), plain(), |stage| {
         for round in 0..run.rounds(6, 3) {
-            // Ended in order, each node in turn; then killed, those of the region that has three.
+            // The first three rounds stop each kind of victim gracefully. Later rounds kill nodes of the three-node
+            // region.
             let in_order = round < 3;
             let victim = stage.victim(if in_order { round } else { round % 2 })?;
             let name = stage.name(victim);
@@ -37,14 +37,14 @@ pub fn run(run: Run) -> Outcome {
             stage.world.node_mut(victim).signal(if in_order { Signal::TERM } else { Signal::KILL });
             stage.world.node_mut(victim).wait_gone(ENDS_WITHIN)?;
             let behind = garble_middle(stage, victim, settled)?;
-            // A node that is its whole region serves alone; at first nobody can help it.
+            // A single-node region can serve by itself, so isolate it at first to prevent repair.
             let alone = in_order && stage.is_single(victim);
             if alone {
                 stage.world.leave_alone(victim)?;
             }
             stage.world.launch(victim)?;
             if in_order {
-                // All that it held is in its index.
+                // After a graceful stop, the index covers everything that the node had.
                 cut_nothing(stage, victim, &before)?;
             }
             if alone {
@@ -64,7 +64,7 @@ pub fn run(run: Run) -> Outcome {
     })
 }
 
-/// A node's lanes go as far as they did.
+/// Checks that the node's lanes still cover the ranges in `before`.
 fn cut_nothing(stage: &Stage, victim: usize, before: &BTreeMap<String, LaneExtent>) -> Result<(), Trouble> {
     let now = stage.extents(victim)?;
     for (lane, held) in before {
@@ -78,7 +78,7 @@ fn cut_nothing(stage: &Stage, victim: usize, before: &BTreeMap<String, LaneExten
     Ok(())
 }
 
-/// A node gives what lies behind the damage, and holds back what is damaged.
+/// Checks that the node reads the events after the damage and withholds the damaged ones.
 fn reads_behind(stage: &Stage, victim: usize, behind: &Lying) -> Result<(), Trouble> {
     let name = stage.name(victim);
     let extents = stage.extents(victim)?;
@@ -106,10 +106,10 @@ fn reads_behind(stage: &Stage, victim: usize, behind: &Lying) -> Result<(), Trou
     Ok(())
 }
 
-/// Garbles a stretch that begins at an event and has good ones after it; gives one of those.
+/// Corrupts a range that starts at an event, and returns an intact event after it.
 fn garble_middle(stage: &mut Stage, victim: usize, settled: Duration) -> Result<Lying, Trouble> {
     let lying = stage.lying(victim, settled)?;
-    // The file that holds the most; the newest of those that hold as many.
+    // Pick the file with the most events, or the newest on a tie.
     let mut files: Vec<&[Lying]> = lying.chunk_by(|a, b| a.file == b.file).collect();
     files.sort_by_key(|events| events.len());
     let events = files.pop().unwrap_or_default();

@@ -1,7 +1,7 @@
-//! The scenarios: each injects one fault of docs/internals/invariants.md, by its number, while everybody publishes and reads.
+//! The chaos scenarios. Each injects one numbered fault from docs/internals/invariants.md while all regions publish and
+//! consume.
 //!
-//! Flows in: a seed. Flows out: a verdict over the record, or why there is none. Must never call a run good that it has
-//! not checked, nor inject what it does not count.
+//! A run passes only after its invariants have been checked, and every injected fault is counted.
 
 mod catalogue;
 mod clocks;
@@ -41,17 +41,17 @@ pub use stage::Stage;
 use crate::laws::Verdict;
 use crate::trouble::Trouble;
 
-/// What a run of a scenario is told.
+/// The options of one scenario run.
 #[derive(Clone, Copy, Debug)]
 pub struct Run {
-    /// Where its chance comes from.
+    /// Seed of all random choices.
     pub seed: u64,
-    /// Fewer rounds, for the choice that every test run makes.
+    /// Runs fewer rounds, as the regular test suite does.
     pub short: bool,
 }
 
 impl Run {
-    /// So many rounds, or a few.
+    /// Returns the number of rounds for this run.
     fn rounds(self, all: u32, few: u32) -> u32 {
         if self.short { few } else { all }
     }

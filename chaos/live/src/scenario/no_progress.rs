@@ -1,7 +1,8 @@
-//! Fault 28: a link that is connected and makes no progress, as behind a router that drops large packets: small ones
-//! pass, so the connection stays up. It is noticed within seconds: a metric, a reconnect. The time without
-//! progress rises whoever gives the connection up, the link or HTTP/2's pings, and however patient the link has become; where the link
-//! does, the count of stalls rises before it.
+//! Fault 28: a link stays connected but makes no progress, as behind a router that drops only large packets. The stall
+//! must show in a metric within seconds and lead to a reconnect.
+//!
+//! The stalled time rises whether the link or HTTP/2 pings close the connection, however long the link's timeout has
+//! grown. If the link closes it, the stall count rises first.
 
 use std::time::{Duration, Instant};
 
@@ -10,14 +11,13 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::Trouble;
 use crate::world::Plan;
 
-/// Handshakes, acknowledgements and pings pass; batches do not.
+/// Large enough for handshakes, acks and pings, but not for batches.
 const LARGEST: usize = 250;
-/// Ten seconds, and what it takes until there is something to read and the metric is read here.
+/// Ten seconds for detection, plus time for data to become pending and for the metric to be polled.
 const NOTICED_WITHIN: Duration = Duration::from_secs(12);
-/// What was not mirrored meanwhile comes after.
+/// Allows time to mirror the backlog from the previous stall.
 const LIVE_WITHIN: Duration = Duration::from_secs(90);
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     let load = Load { padding: 1500, ..Load::default() };
     Stage::play(run, Plan::default(), load, |stage| {
@@ -51,8 +51,7 @@ pub fn run(run: Run) -> Outcome {
     })
 }
 
-/// What eu says: the time without progress and the connections that it gave up for that, by its metrics; links that it lost, by
-/// its log.
+/// The stalled time and stall count from eu's metrics, and the number of lost links from its log.
 #[derive(Debug)]
 struct Noticed {
     stalled_ms: u64,
@@ -62,7 +61,7 @@ struct Noticed {
 }
 
 impl Noticed {
-    /// Whether a metric has risen: which one is first depends on who gives the connection up.
+    /// Returns whether either metric has risen. Which rises first depends on what closes the connection.
     fn is_more_than(&self, before: &Self) -> bool {
         self.stalled_ms > before.stalled_ms || self.stalls > before.stalls
     }
@@ -77,8 +76,8 @@ fn noticed(stage: &Stage, eu: usize) -> Noticed {
     }
 }
 
-/// Waits until both links of eu have caught up, and us is asked itself: a stall is one only where there is progress to miss,
-/// and what comes through another region (as it may right after the start) never passes the line that is broken here.
+/// Waits until both links of eu have caught up and eu reads from us directly. A stall needs pending progress, and
+/// traffic relayed through a third region (possible right after start-up) bypasses the faulty link.
 fn is_live(stage: &Stage, eu: usize) -> Result<(), Trouble> {
     let links = stage.world.nodes() as u64 - 1;
     let until = Instant::now() + LIVE_WITHIN;
@@ -93,7 +92,7 @@ fn is_live(stage: &Stage, eu: usize) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// Whether eu has the events of us from another region, by the last that its log says of that link.
+/// Returns whether eu receives the events of us through another region, according to its latest log line for that link.
 fn is_relayed(stage: &Stage, eu: usize) -> bool {
     let log = stage.world.node(eu).log();
     let said = |line: &&str| {

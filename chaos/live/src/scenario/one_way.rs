@@ -1,5 +1,5 @@
-//! Fault 12: each link between two nodes of a region cut in one direction only. Acknowledgements stop or go on elsewhere,
-//! a new leader is there soon, and epochs do not rise without end.
+//! Fault 12: each link between two nodes of a region is blocked in one direction. Acks must stop or move elsewhere, a
+//! new leader must be elected quickly, and epochs must not rise without bound.
 
 use std::time::Duration;
 
@@ -11,12 +11,11 @@ use crate::world::DiskKind;
 
 const CUT: Duration = Duration::from_secs(10);
 const CUT_SHORT: Duration = Duration::from_secs(6);
-/// Detection, an election and a retry, with room for a slow machine.
+/// Time for detection, an election and a retry, with a margin for slow machines.
 const RESUMES_WITHIN: Duration = Duration::from_secs(5);
-/// What a cut and its healing may cost one shard: more is a storm.
+/// Epochs that one partition and its healing may cost a shard. More indicates an election storm.
 const EPOCHS: u32 = 4;
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, plan(DiskKind::Plain), Load::default(), |stage| {
         let (cut, mut broken) = (if run.short { CUT_SHORT } else { CUT }, Vec::new());

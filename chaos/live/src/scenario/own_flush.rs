@@ -1,5 +1,5 @@
-//! Fault 36: the leader crashes before its own flush, after its followers'. It leads nothing before a new election, and
-//! what was acknowledged stands.
+//! Fault 36: the leader crashes after its followers have synced but before its own sync. It must not lead again without
+//! a new election, and acknowledged events must survive.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,6 @@ use crate::world::DiskKind;
 const HELD: Duration = Duration::from_millis(600);
 const BACK_WITHIN: Duration = Duration::from_secs(30);
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, plan(DiskKind::Power), Load::default(), |stage| {
         for round in 0..run.rounds(6, 2) {
@@ -31,7 +30,7 @@ pub fn run(run: Run) -> Outcome {
             stage.world.node_mut(leader).signal(rustix::process::Signal::KILL);
             stage.world.node(leader).power()?.release_syncs(Release::Abandon);
             stage.world.node_mut(leader).wait_gone(Duration::from_secs(30))?;
-            // Every other round what it wrote is still in the page cache when it starts again.
+            // In odd rounds, the unsynced writes are still in the page cache at restart.
             if round % 2 == 0 {
                 stage.world.node(leader).power()?.lose_power(Loss::All)?;
             }

@@ -1,5 +1,5 @@
-//! Faults 1, 7 and 37: power is lost right after acknowledgements, within a sync, and after a restart that read what
-//! only the page cache held.
+//! Faults 1, 7 and 37: power is lost right after acks, during a sync, and after a restart that read unsynced data from
+//! the page cache.
 
 use std::time::{Duration, Instant};
 
@@ -12,12 +12,12 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::Trouble;
 use crate::world::{DiskKind, Plan};
 
-/// What the volume's rounds lie in.
+/// Path pattern that matches the volume's data files.
 pub(super) const VOLUME: &str = "volume/volume-";
 pub(super) const SLOW: Duration = Duration::from_millis(120);
-/// What a sync takes on an ordinary disk.
+/// Duration of a sync on an ordinary disk.
 const FAST: Duration = Duration::from_millis(15);
-/// What the kernel may take to stop a killed process's threads.
+/// Time that the kernel may need to stop a killed process's threads.
 const KILLED: Duration = Duration::from_millis(3);
 const HELD_WITHIN: Duration = Duration::from_secs(60);
 
@@ -26,12 +26,12 @@ fn plan() -> Plan {
 }
 
 impl Stage {
-    /// All or some of what was not synced, by chance.
+    /// Randomly chooses between losing all unsynced data and losing part of it.
     pub(super) fn loss(&mut self) -> Loss {
         if self.rng.random_bool(0.4) { Loss::All } else { Loss::Some(self.rng.random()) }
     }
 
-    /// Power goes on these at once.
+    /// Simulates a simultaneous power loss on the given nodes.
     pub(super) fn cut_power(&mut self, indices: &[usize]) -> Result<(), Trouble> {
         self.kill_within_syncs(indices)?;
         for index in indices {
@@ -45,12 +45,12 @@ impl Stage {
         Ok(())
     }
 
-    /// Kills these at once; what they were about to sync is not.
+    /// Kills the given nodes simultaneously and abandons their in-progress syncs.
     pub(super) fn kill_within_syncs(&mut self, indices: &[usize]) -> Result<(), Trouble> {
         for index in indices {
             self.world.node_mut(*index).signal(rustix::process::Signal::KILL);
         }
-        // None of their threads runs any more: nobody hears what a sync without an effect answers.
+        // Wait until their threads have stopped, so that none sees an abandoned sync succeed.
         std::thread::sleep(KILLED);
         for index in indices {
             self.world.node(*index).power()?.power_goes();
@@ -61,16 +61,16 @@ impl Stage {
         Ok(())
     }
 
-    /// Waits until a node stands in a sync of its volume, with a round written and not synced, and kills it there.
+    /// Kills the node while it is blocked in a volume sync, with a round written but not synced.
     pub(super) fn kill_within_sync(&mut self, index: usize) -> Result<(), Trouble> {
-        // A slow disk first: what comes meanwhile makes the next round a large one.
+        // Slow the disk down first, so that writes accumulate into a large round.
         self.world.node(index).power()?.slow_syncs(Some((VOLUME, SLOW)));
         std::thread::sleep(2 * SLOW);
         self.world.node(index).power()?.slow_syncs(None);
         self.kill_within_next_sync(index, VOLUME)
     }
 
-    /// Waits until a node stands in a sync of a path that contains `part`, and kills it there.
+    /// Kills the node while it is blocked in a sync of a path that contains `pattern`.
     pub(super) fn kill_within_next_sync(&mut self, index: usize, part: &str) -> Result<(), Trouble> {
         self.world.node(index).power()?.hold_syncs(part);
         let until = Instant::now() + HELD_WITHIN;
@@ -80,7 +80,7 @@ impl Stage {
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        // More comes in meanwhile; nothing of it may be acknowledged.
+        // Let more events arrive, none of which may be acknowledged.
         self.pause(60);
         self.world.node_mut(index).signal(rustix::process::Signal::KILL);
         self.world.node(index).power()?.release_syncs(Release::Abandon);
@@ -88,12 +88,12 @@ impl Stage {
     }
 }
 
-/// Fault 1: every replica of every region, at once, right after an acknowledgement.
+/// Fault 1: all nodes of all regions lose power simultaneously, right after an ack.
 pub fn after_acks(run: Run) -> Outcome {
     after_acks_in(run, plan())
 }
 
-/// The same where regions have three replicas.
+/// Fault 1 with a region of three replicas.
 pub fn after_acks_of_three(run: Run) -> Outcome {
     after_acks_in(run, Plan::quorum(3, DiskKind::Power))
 }
@@ -102,7 +102,7 @@ fn after_acks_in(run: Run, plan: Plan) -> Outcome {
     Stage::play(run, plan, Load::default(), |stage| {
         let all: Vec<usize> = (0..stage.world.nodes()).collect();
         for _ in 0..run.rounds(8, 2) {
-            // A disk so fast that nothing is ever under way loses nothing with its power.
+            // Delay syncs, because a disk with no write in progress has nothing to lose.
             for index in &all {
                 stage.world.node(*index).power()?.slow_syncs(Some((VOLUME, FAST)));
             }
@@ -120,7 +120,7 @@ fn after_acks_in(run: Run, plan: Plan) -> Outcome {
     })
 }
 
-/// Fault 7: one node loses power within a sync, with its last round torn.
+/// Fault 7: one node loses power during a sync, which tears its last round.
 pub fn torn_tail(run: Run) -> Outcome {
     let load = Load { padding: 3000, ..Load::default() };
     Stage::play(run, plan(), load, |stage| {
@@ -140,7 +140,8 @@ pub fn torn_tail(run: Run) -> Outcome {
     })
 }
 
-/// Fault 37: SIGKILL between a write and its sync; a restart, which finds the write in the page cache; then power loss.
+/// Fault 37: a node is killed between a write and its sync, finds the write in the page cache on restart, and then
+/// loses power.
 pub fn before_sync(run: Run) -> Outcome {
     Stage::play(run, plan(), Load::default(), |stage| {
         for round in 0..run.rounds(6, 2) as usize {
@@ -154,7 +155,7 @@ pub fn before_sync(run: Run) -> Outcome {
             }
             stage.fault(format!("{} killed before its sync: {left} bytes in the page cache", region));
             stage.start_again(&[victim])?;
-            // What it serves and acknowledges now must outlive the page cache.
+            // Everything that the node serves and acknowledges now must survive losing the page cache.
             stage.wait_acks_of(&region, 5, Duration::from_secs(60))?;
             stage.world.kill(&[victim])?;
             stage.world.node(victim).power()?.lose_power(Loss::All)?;
@@ -184,7 +185,7 @@ pub fn before_sync_of_three(run: Run) -> Outcome {
             }
             stage.fault(format!("two of three killed before their sync: {left} bytes in the page caches"));
             stage.start_again(&victims)?;
-            // What is served and acknowledged now must outlive the page cache.
+            // Everything served and acknowledged now must survive losing the page cache.
             stage.wait_acks_of("us", 20, Duration::from_secs(60))?;
             stage.world.kill(&us)?;
             for index in &us {

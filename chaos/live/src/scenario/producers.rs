@@ -1,4 +1,5 @@
-//! Faults 17 and 18: a producer retries over restarts and while its original is under way; a producer of an older epoch.
+//! Faults 17 and 18: a producer retries across restarts and while its original is in flight, and a producer uses an
+//! outdated epoch.
 
 use std::time::{Duration, Instant};
 
@@ -26,7 +27,7 @@ pub(super) fn same(what: &str, first: &[At], again: &[At]) -> Result<(), Trouble
     }
 }
 
-/// Fault 17.
+/// Fault 17: a retried batch must be stored once, at its original offsets.
 pub fn retry(run: Run) -> Outcome {
     let plan = Plan { disk: DiskKind::Power, ..Plan::default() };
     Stage::play(run, plan, Load::default(), |stage| {
@@ -36,7 +37,7 @@ pub fn retry(run: Run) -> Outcome {
         let mut sequence = 0;
         for round in 0..run.rounds(4, 1) {
             let producer = |sequence| Some(Producer { id, epoch, sequence });
-            // Acknowledged, and then retried over a restart; every other one loses power.
+            // Retry an acknowledged batch across a restart, with power loss in every other round.
             let batch = raw.batch(&stage.recorder, producer(sequence), EVENTS);
             sequence += EVENTS as i32;
             let first = acknowledged(raw.publish(stage, &batch)?)?;
@@ -49,7 +50,7 @@ pub fn retry(run: Run) -> Outcome {
             stage.start_again(&[us])?;
             same("a retry over a restart", &first, &acknowledged(raw.publish(stage, &batch)?)?)?;
 
-            // A retry meets its original while that is not yet committed.
+            // Send a retry while the original is still uncommitted.
             let batch = raw.batch(&stage.recorder, producer(sequence), EVENTS);
             sequence += EVENTS as i32;
             hold(stage, us)?;
@@ -63,7 +64,7 @@ pub fn retry(run: Run) -> Outcome {
             let one = acknowledged(stage.world.clients.join(one)??)?;
             same("both tries", &one, &acknowledged(stage.world.clients.join(two)??)?)?;
 
-            // Neither acknowledged nor refused: power is lost while it is under way, and it is retried.
+            // Lose power while a batch is in flight, so that its outcome is unknown, then retry it.
             let batch = raw.batch(&stage.recorder, producer(sequence), EVENTS);
             sequence += EVENTS as i32;
             hold(stage, us)?;
@@ -85,7 +86,7 @@ pub fn retry(run: Run) -> Outcome {
     })
 }
 
-/// Syncs stand still, and one does.
+/// Blocks the node's volume syncs and waits until one is blocked.
 pub(super) fn hold(stage: &Stage, index: usize) -> Result<(), Trouble> {
     let power = stage.world.node(index).power()?;
     power.hold_syncs(VOLUME);
@@ -99,7 +100,7 @@ pub(super) fn hold(stage: &Stage, index: usize) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// Fault 18.
+/// Fault 18: a producer with an outdated epoch must be rejected with FENCED.
 pub fn older_epoch(run: Run) -> Outcome {
     Stage::play(run, Plan::default(), Load::default(), |stage| {
         let us = stage.world.first_of("us")?;

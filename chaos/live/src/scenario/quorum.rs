@@ -1,4 +1,4 @@
-//! What scenarios of a region with several nodes need: who leads, whether all is well, how long a lane stood still.
+//! Helpers for scenarios with a replicated region: finding leaders, waiting for health and measuring stalls.
 
 use std::time::{Duration, Instant};
 
@@ -7,20 +7,19 @@ use crate::scenario::Stage;
 use crate::trouble::Trouble;
 use crate::world::{DiskKind, Leading, Plan};
 
-/// The region that has several nodes.
+/// Number of the region that has several nodes.
 pub const US: u8 = 1;
 const WELL_WITHIN: Duration = Duration::from_secs(60);
-/// A lane in which an answer came so lately is served.
+/// A lane counts as available if it had an ack within this time.
 const FLOWS: Duration = Duration::from_millis(400);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Three nodes in one region, and another region that mirrors them.
+/// Returns a cluster spec with a three-node region and a second region that mirrors it.
 pub fn plan(disk: DiskKind) -> Plan {
     Plan::quorum(3, disk)
 }
 
 impl Stage {
-    /// A node's name.
     pub(super) fn name(&self, index: usize) -> String {
         self.world.node(index).name.clone()
     }
@@ -30,34 +29,33 @@ impl Stage {
         self.world.wait_well(US, WELL_WITHIN)
     }
 
-    /// The node that leads the most shards, once all is well.
+    /// Waits until the region is healthy and returns the node that leads the most shards.
     pub(super) fn leader(&self) -> Result<usize, Trouble> {
         self.wait_well()?.most().ok_or_else(|| Trouble::broken("nobody leads"))
     }
 
-    /// The other nodes of the region.
+    /// Returns the region's nodes other than `excluded`.
     pub(super) fn others(&self, than: usize) -> Vec<usize> {
         self.world.nodes_of(US).into_iter().filter(|index| *index != than).collect()
     }
 
-    /// The longest time that a lane of the region's publisher stood still since then.
+    /// Returns the longest time without an ack in any lane of the region's publisher, from `since` onwards.
     pub(super) fn stall(&self, since: Duration) -> Result<Duration, Trouble> {
         Ok(longest_stall(&self.recorder.entries()?, "us/0", since, self.recorder.elapsed()))
     }
 
-    /// Waits until acknowledgements come in every lane of the region's publisher again, all of them later than `since`.
-    /// Gives how long the slowest lane stood still.
+    /// Waits until every lane of the region's publisher has acks later than `since`. Returns the longest stall.
     ///
     /// # Errors
-    /// They do not come in time.
+    /// Fails on timeout.
     pub(super) fn wait_flows(&self, since: Duration, within: Duration) -> Result<Duration, Trouble> {
         let until = Instant::now() + within;
         loop {
             let now = self.recorder.elapsed();
-            // Twice: an answer that was on its way when the fault came is none that came after it.
+            // Wait two windows, so that an ack in flight at the time of the fault does not count as recovery.
             if now > since + 2 * FLOWS {
                 let entries = self.recorder.entries()?;
-                // No lane without an answer in the last moments, and that all after the fault.
+                // Every lane has a recent ack, which therefore came after the fault.
                 if longest_stall(&entries, "us/0", now, now) < FLOWS {
                     return Ok(longest_stall(&entries, "us/0", since, now));
                 }
@@ -73,7 +71,7 @@ impl Stage {
         }
     }
 
-    /// Nothing is acknowledged in the region for so long.
+    /// Checks that the region acknowledges nothing for `duration`.
     pub(super) fn no_acks(&self, during: Duration) -> Result<(), Trouble> {
         let before = self.acks_of("us");
         std::thread::sleep(during);
@@ -85,7 +83,7 @@ impl Stage {
         }
     }
 
-    /// Notes a figure.
+    /// Logs and records the duration of a stall.
     pub(super) fn figure(&self, what: &str, stall: Duration) {
         self.step(format!("{what}: {:.2} s without an ack", stall.as_secs_f64()));
     }

@@ -1,5 +1,5 @@
-//! Fault 5: a bit flips in, or the end is cut off, a file of placement's Raft group on one node. That node refuses to
-//! start, the others serve, and nothing is deleted.
+//! Fault 5: a file of the placement Raft group has a bit flipped or is truncated on one node. That node must refuse to
+//! start, the others must keep serving, and nothing may be deleted.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -14,12 +14,11 @@ use crate::shell::run as shell;
 use crate::trouble::{Context as _, Trouble};
 use crate::world::DiskKind;
 
-/// What is damaged, in turn: the end of the file's path, and whether its end is cut off.
+/// The corruption for each round: the file, and whether to truncate it instead of flipping a bit.
 const DAMAGES: [(&str, bool); 4] = [("anchor", false), ("log", true), ("anchor", true), ("log", false)];
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
 const BACK_WITHIN: Duration = Duration::from_secs(30);
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, plan(DiskKind::Plain), Load::default(), |stage| {
         let mut ends_badly = Vec::new();
@@ -58,7 +57,7 @@ pub fn run(run: Run) -> Outcome {
             let (said, exit) = (stage.world.node(victim).log_tail(), stage.world.node(victim).last_exit());
             let why = said.lines().rfind(|line| line.contains("damaged") || line.contains("orrupt"));
             stage.step(format!("{exit:?}: {why:?}"));
-            // Who finds that in a log has to know what to do: it ends on purpose, and says why.
+            // The node must exit deliberately and log the reason, so that an operator knows what to do.
             if why.is_none() || exit.is_none_or(|status| status.code().is_none()) {
                 ends_badly.push(format!("{name}: {how} of its {part}: {exit:?}:\n{said}"));
             }
@@ -85,7 +84,7 @@ fn size(path: &Path) -> u64 {
     std::fs::metadata(path).map_or(0, |metadata| metadata.len())
 }
 
-/// Every file under a folder, and how long it is; but those that say nothing of what is stored.
+/// Returns the path and size of every data file under `dir`.
 fn listing(folder: &Path) -> Result<Vec<(PathBuf, u64)>, Trouble> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).context(folder.display())?.flatten() {
@@ -100,7 +99,7 @@ fn listing(folder: &Path) -> Result<Vec<(PathBuf, u64)>, Trouble> {
     Ok(found)
 }
 
-/// The write-ahead log of a RocksDB that holds something, the last one.
+/// Returns the newest non-empty RocksDB write-ahead log.
 fn newest_log(folder: &Path) -> Result<PathBuf, Trouble> {
     let files = std::fs::read_dir(folder).context(folder.display())?.flatten().map(|entry| entry.path());
     let logs = files.filter(|path| path.extension().is_some_and(|end| end == "log") && size(path) > 0);

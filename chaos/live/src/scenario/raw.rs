@@ -1,4 +1,5 @@
-//! Calls that the SDK does not let its users make: a producer's own numbers, a batch sent twice.
+//! A raw gRPC client for requests that the SDK does not allow, such as explicit producer sequences or sending a batch
+//! twice.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,22 +18,22 @@ use crate::scenario::stage::STREAM;
 use crate::trouble::{Context as _, Trouble};
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(40);
-/// The raw publisher's number, beside the SDK's.
+/// Publisher number in event IDs. The SDK publisher uses 0.
 const NUMBER: u32 = 1;
 
-/// Where an event is.
+/// An event's lane name and offset.
 pub type At = (String, u64);
-/// Where a batch's events are, or what it was refused with.
+/// The positions of a batch's events, or the error that rejected it.
 pub type Answered = Result<Vec<At>, String>;
 
-/// A client of one region that says what it likes.
+/// A client that sends hand-built requests to one node.
 pub struct Raw {
     endpoint: String,
     name: String,
     next: AtomicU64,
 }
 
-/// Events with ids of their own, to be sent as often as one likes.
+/// A publish request with unique event IDs, which can be sent repeatedly.
 #[derive(Clone, Debug)]
 pub struct Batch {
     ids: Vec<String>,
@@ -40,7 +41,7 @@ pub struct Batch {
 }
 
 impl Raw {
-    /// A client of a region.
+    /// Creates a client for the first node of `region`.
     pub fn new(stage: &Stage, region: u8) -> Result<Self, Trouble> {
         let endpoint = stage.world.endpoints(region).into_iter().next();
         let endpoint = endpoint.ok_or_else(|| Trouble::tool("a region without nodes"))?;
@@ -49,18 +50,18 @@ impl Raw {
         Ok(Self { endpoint, name, next: AtomicU64::new(0) })
     }
 
-    /// A client of one node.
+    /// Creates a client for the node at `index`.
     pub fn of_node(stage: &Stage, index: usize) -> Result<Self, Trouble> {
         let raw = Self::new(stage, stage.world.node(index).place().0)?;
         Ok(Self { endpoint: stage.world.endpoint(index), ..raw })
     }
 
-    /// Another node is talked to from here on.
+    /// Sends all further requests to the node at `index`.
     pub fn turn_to(&mut self, stage: &Stage, index: usize) {
         self.endpoint = stage.world.endpoint(index);
     }
 
-    /// A fresh producer: id and epoch.
+    /// Registers a new producer and returns its ID and epoch.
     pub fn init_producer(&self, stage: &Stage) -> Result<(i64, i32), Trouble> {
         let endpoint = self.endpoint.clone();
         stage.world.clients.run(async move {
@@ -71,12 +72,12 @@ impl Raw {
         })?
     }
 
-    /// Events of partition 0, noted as calls.
+    /// Builds a batch for partition 0 and records its events as sent.
     pub fn batch(&self, recorder: &Recorder, producer: Option<Producer>, events: u64) -> Batch {
         self.batch_in(recorder, 0, producer, events)
     }
 
-    /// Events of a partition, noted as calls.
+    /// Builds a batch for `partition` and records its events as sent.
     pub fn batch_in(
         &self,
         recorder: &Recorder,
@@ -106,7 +107,7 @@ impl Raw {
         Batch { ids, request }
     }
 
-    /// Sends a batch; the answer comes later.
+    /// Sends a batch in the background and returns the task.
     pub fn send(
         &self,
         stage: &Stage,
@@ -119,8 +120,8 @@ impl Raw {
         })
     }
 
-    /// Sends so many events to a partition, each a batch and a publisher of its own, over one connection and all at once.
-    /// Whether each is acknowledged comes later.
+    /// Sends `events` events concurrently over one connection, each as its own batch and publisher. Each task returns
+    /// whether its event was acknowledged.
     pub fn flood(
         &self,
         stage: &Stage,
@@ -148,12 +149,12 @@ impl Raw {
         Ok(sent)
     }
 
-    /// Sends a batch and waits for its answer.
+    /// Sends a batch and waits for the response.
     pub fn publish(&self, stage: &Stage, batch: &Batch) -> Result<Answered, Trouble> {
         stage.world.clients.join(self.send(stage, batch)?)?
     }
 
-    /// One event without a producer.
+    /// Publishes one event without a producer ID.
     pub fn publish_plain(&self, stage: &Stage) -> Result<Answered, Trouble> {
         let batch = self.batch(&stage.recorder, None, 1);
         self.publish(stage, &batch)

@@ -1,5 +1,5 @@
-//! Fault 30: the link between two regions is cut both ways, and both reach a third: events flow through that. Healed,
-//! they come from their origin again, and nothing is doubled.
+//! Fault 30: the link between two regions is down in both directions, so events must flow through a third region. After
+//! healing, they must come from their origin again, without duplicates.
 
 use std::time::{Duration, Instant};
 
@@ -8,15 +8,14 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::Trouble;
 use crate::world::Plan;
 
-/// A dead connection is noticed, and the origin tried in vain, before another region is asked.
+/// Time to detect the dead connection, fail to reach the origin and switch to another region.
 const FLOWS_WITHIN: Duration = Duration::from_secs(45);
 const DIRECT_WITHIN: Duration = Duration::from_secs(60);
 const STAYS: Duration = Duration::from_secs(10);
 const STAYS_SHORT: Duration = Duration::from_secs(2);
-/// What a node logs when it needs no relay any more.
+/// Message that a node logs when it stops using a relay.
 const DIRECT: &str = "the origin is reachable again";
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, Plan::default(), Load::default(), |stage| {
         for (a, b) in [(1, 2), (2, 3), (3, 1)].into_iter().take(run.rounds(3, 1) as usize) {
@@ -28,7 +27,7 @@ pub fn run(run: Run) -> Outcome {
             stage.fault(format!("nothing passes between {} and {}", names[0], names[1]));
             let begun = Instant::now();
             let passed = stage.world.relay.counted(a, b).passed + stage.world.relay.counted(b, a).passed;
-            // Of what is published from now on.
+            // Only events published from now on prove that relaying works.
             let since = [stage.calls_of(&names[0]), stage.calls_of(&names[1])];
             for (index, number) in since.into_iter().enumerate() {
                 stage.wait_seen(&names[1 - index], &names[index], number, begun + FLOWS_WITHIN)?;
@@ -71,7 +70,7 @@ impl Stage {
         self.world.regions()[usize::from(number) - 1].clone()
     }
 
-    /// How often a region's nodes have left a relay for the origin.
+    /// Counts how often the region's nodes have switched from a relay back to the origin.
     fn direct_again(&self, region: u8) -> usize {
         self.world
             .nodes_of(region)
@@ -80,13 +79,14 @@ impl Stage {
             .sum()
     }
 
-    /// How many events the SDK's publisher of a region was given so far.
+    /// Counts the events passed to the region's SDK publisher so far.
     fn calls_of(&self, region: &str) -> u64 {
         let prefix = format!("{region}/0/");
         self.recorder.count(|what| matches!(what, What::Call { id, .. } if id.starts_with(&prefix)))
     }
 
-    /// Waits until a region's consumer has been given an event of another's publisher with this number or a later one.
+    /// Waits until the consumer in `consumer_region` receives event `number`, or a later one, from the publisher in
+    /// `origin_region`.
     fn wait_seen(&self, by: &str, of: &str, number: u64, until: Instant) -> Result<(), Trouble> {
         let prefix = format!("{of}/0/");
         let is_one = |what: &What| match what {

@@ -1,6 +1,8 @@
-//! Fault 22: a region lost two of its three disks for good. An operator has it restored: it begins anew with what anybody
-//! who is left holds of it, as a copy, and writes under its next incarnation. Without a majority of the catalog that is
-//! refused, whatever the operator tries by hand, and the region only serves reads. The old disks are refused for ever.
+//! Fault 22: a region permanently loses two of its three disks and an operator restores it.
+//!
+//! The region must recover everything that a surviving node has, as a mirror, and write under its next incarnation.
+//! Without a catalog majority, the restore and every manual workaround must be rejected, and the region only serves
+//! reads. The old disks must be rejected permanently.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,36 +22,36 @@ use crate::shell::run as shell;
 use crate::trouble::{Context as _, Trouble};
 use crate::world::{Plan, Said};
 
-/// Of one region's nodes.
+/// Number of the region's nodes that lose their disks.
 const LOST: usize = 2;
 const ROUNDS: u8 = 2;
-/// What is said where the catalog has no majority.
+/// Error reason when the catalog has no majority.
 const NO_CATALOG: &str = "CATALOG_UNAVAILABLE";
 const READ_WITHIN: Duration = Duration::from_secs(30);
 const QUIET: Duration = Duration::from_secs(3);
-/// How long an operator tries by hand what must not work.
+/// Time for which a manual workaround is watched to confirm that it fails.
 const WATCHED: Duration = Duration::from_secs(12);
 const WRITES_WITHIN: Duration = Duration::from_secs(90);
 const REFUSED_WITHIN: Duration = Duration::from_secs(40);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 const SEND_EVERY: Duration = Duration::from_millis(300);
 
-/// Two disks that are gone.
+/// The loss of two disks.
 struct Gone {
-    /// Their nodes.
+    /// Indexes of the affected nodes.
     nodes: Vec<usize>,
-    /// The incarnation that lost them.
+    /// The incarnation in which the disks were lost.
     incarnation: u32,
-    /// What the node that is left gives to readers.
+    /// The events that the region's surviving node serves.
     left: BTreeMap<String, Vec<Row>>,
 }
 
-/// Five voters of the catalog, so that two disks are no majority of it.
+/// Returns a cluster with five catalog voters, so that the catalog keeps its majority after losing two disks.
 fn plan(spares: u8) -> Plan {
     Plan { nodes_each: vec![3, 1], spares, ..Plan::default() }
 }
 
-/// Variant a: under load, and again in the next incarnation.
+/// Variant a: restores under load, then repeats it in the next incarnation.
 pub fn under_load(run: Run) -> Outcome {
     Stage::play(run, plan(ROUNDS * LOST as u8), Load::default(), |stage| {
         let mut old = Vec::new();
@@ -58,7 +60,7 @@ pub fn under_load(run: Run) -> Outcome {
             if round == 0 {
                 nodes.shuffle(&mut stage.rng);
             }
-            // In the next round those that came.
+            // Later rounds lose the nodes that were added in the previous one.
             let gone = lose(stage, nodes.split_off(nodes.len() - LOST))?;
             admit(stage)?;
             let begun = Instant::now();
@@ -68,21 +70,21 @@ pub fn under_load(run: Run) -> Outcome {
             }
             writes_anew(stage, &gone, begun)?;
             old.extend(gone.nodes.iter().copied());
-            // Those of past rounds as well.
+            // Include the disks lost in earlier rounds.
             is_refused(stage, &old)?;
         }
         Ok(())
     })
 }
 
-/// Variant b: with the WAN down.
+/// Variant b: the disks are lost while the WAN is down.
 pub fn without_wan(run: Run) -> Outcome {
     Stage::play(run, plan(LOST as u8), Load::default(), |stage| {
         let mut nodes = stage.world.nodes_of(US);
         nodes.shuffle(&mut stage.rng);
         stage.world.relay.change_all(|profile| profile.up = false);
         stage.fault("the WAN is down");
-        // What no other region has.
+        // No other region has these events.
         stage.wait_acks_of("us", 200, Duration::from_secs(20))?;
         let gone = lose(stage, nodes.split_off(nodes.len() - LOST))?;
         let acks = stage.acks_of("us");
@@ -106,7 +108,7 @@ pub fn without_wan(run: Run) -> Outcome {
     })
 }
 
-/// Two disks are lost at once, in the middle of everything. Notes what those hold who are left.
+/// Removes two disks simultaneously under load, and records what the surviving nodes have.
 fn lose(stage: &mut Stage, nodes: Vec<usize>) -> Result<Gone, Trouble> {
     stage.wait_well()?;
     stage.wait_acks_of("us", 100, Duration::from_secs(30))?;
@@ -120,7 +122,7 @@ fn lose(stage: &mut Stage, nodes: Vec<usize>) -> Result<Gone, Trouble> {
         std::fs::rename(&data, &aside).context(data.display())?;
     }
     stage.fault(format!("the disks of {} are gone", names.join(" and ")));
-    // Answers and frames that were on their way.
+    // Let in-flight acks and frames arrive.
     std::thread::sleep(Duration::from_millis(500));
     let at = stage.recorder.elapsed().as_micros() as u64;
     stage.no_acks(QUIET)?;
@@ -152,7 +154,7 @@ fn aside(stage: &Stage, index: usize) -> PathBuf {
     stage.world.node(index).data().with_extension("aside")
 }
 
-/// The region's incarnation, as a node of it knows it.
+/// Returns the region's incarnation as reported by one of its nodes.
 fn incarnation(stage: &Stage) -> Result<u32, Trouble> {
     let endpoint = stage.world.endpoints(US).into_iter().next();
     let endpoint = endpoint.ok_or_else(|| Trouble::tool("no node is in use"))?;
@@ -164,7 +166,7 @@ fn incarnation(stage: &Stage) -> Result<u32, Trouble> {
     })?
 }
 
-/// What an operator names: nodes by their ids, and everybody whom he can ask.
+/// Returns the IDs of `nodes` and the endpoints of all active nodes, both comma-separated.
 fn operator(stage: &Stage, nodes: &[usize]) -> (String, String) {
     let ids: Vec<String> = nodes.iter().map(|index| (index + 1).to_string()).collect();
     let asked: Vec<String> =
@@ -177,7 +179,7 @@ fn restore(stage: &Stage, gone: &Gone) -> Result<Said, Trouble> {
     stage.world.operate(&["region", "restore", "us", "--lost", &lost, "--endpoint", &asked])
 }
 
-/// Two operators at once: one incarnation comes of it, whatever the second is told.
+/// Runs two restores concurrently. Only one new incarnation may result, whatever the second command reports.
 fn twice(stage: &Stage, gone: &Gone) -> Result<(Said, Said), Trouble> {
     std::thread::scope(|scope| {
         let other = scope.spawn(|| restore(stage, gone));
@@ -194,7 +196,7 @@ fn refused(what: &str, said: &Said, because: &str) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// Again and again, as an operator does where the catalog is just finding its leader.
+/// Retries a command until it succeeds, as an operator would while the catalog elects a leader.
 fn until_done(
     what: &str,
     within: Duration,
@@ -213,7 +215,7 @@ fn until_done(
     }
 }
 
-/// As many new nodes as were lost are formatted, started and admitted; they wait.
+/// Formats, starts and adds one spare for each lost node. The spares then wait for the restore.
 fn admit(stage: &mut Stage) -> Result<Vec<usize>, Trouble> {
     let spares = never_started(stage);
     for spare in &spares {
@@ -232,13 +234,13 @@ fn admit(stage: &mut Stage) -> Result<Vec<usize>, Trouble> {
     Ok(spares)
 }
 
-/// The next nodes that no incarnation had yet.
+/// Returns the next spares that have not been part of any incarnation.
 fn never_started(stage: &Stage) -> Vec<usize> {
     let idle = stage.world.idle_of(US).into_iter();
     idle.filter(|index| !aside(stage, *index).exists()).take(LOST).collect()
 }
 
-/// The region writes in all lanes under its next incarnation, and is well.
+/// Checks that the region writes to all lanes under its next incarnation and becomes healthy.
 fn writes_anew(stage: &mut Stage, gone: &Gone, begun: Instant) -> Result<(), Trouble> {
     let before = stage.recorder.elapsed();
     for index in never_started(stage) {
@@ -270,8 +272,8 @@ fn writes_anew(stage: &mut Stage, gone: &Gone, begun: Instant) -> Result<(), Tro
     }
 }
 
-/// The old disks come back in their old nodes, all at once: to each other they are a majority. Whatever is sent to them,
-/// they acknowledge nothing; each is told that it was given up, and ends.
+/// Restarts the old nodes together on their old disks, where they form a majority. They must acknowledge nothing, learn
+/// that they were removed and exit.
 fn is_refused(stage: &mut Stage, nodes: &[usize]) -> Result<(), Trouble> {
     for index in nodes {
         let data = stage.world.node(*index).data();
@@ -295,7 +297,7 @@ fn is_refused(stage: &mut Stage, nodes: &[usize]) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// These nodes end, or stay until then and acknowledge nothing of what is sent to them.
+/// Publishes to `nodes` until they exit or `deadline` passes, and fails if any event is acknowledged.
 fn take_nothing_until(stage: &mut Stage, nodes: &[usize], until: Instant) -> Result<(), Trouble> {
     let (mut raw, mut sent) = (Raw::new(stage, US)?, Vec::new());
     while Instant::now() < until {
@@ -318,7 +320,7 @@ fn take_nothing_until(stage: &mut Stage, nodes: &[usize], until: Instant) -> Res
     }
     let (mut took, mut first) = (0, None);
     for (index, answer) in sent {
-        // It may have ended before it was reached.
+        // Errors are expected, because the node may have exited before the request arrived.
         if let Ok(Ok(places)) = stage.world.clients.join(answer)? {
             took += 1;
             first.get_or_insert_with(|| format!("{}: {places:?}", stage.name(index)));
@@ -330,12 +332,12 @@ fn take_nothing_until(stage: &mut Stage, nodes: &[usize], until: Instant) -> Res
     }
 }
 
-/// What an operator tries where a restore is refused.
+/// A manual workaround that an operator might try when a restore is rejected.
 #[derive(Clone, Copy, Debug)]
 enum ByHand {
-    /// Empty disks, formatted, under the lost nodes' ids: they would be a majority.
+    /// Freshly formatted disks under the lost nodes' IDs, which would form a majority.
     FreshDisks,
-    /// The same with what is left, copied.
+    /// Copies of the surviving node's disk under the lost nodes' IDs.
     CopiedDisk,
     /// New nodes under new ids.
     NewNodes,
@@ -355,7 +357,7 @@ fn by_hand(stage: &mut Stage, gone: &Gone, way: ByHand) -> Result<(), Trouble> {
                 let left = stage.world.nodes_of(US).into_iter().next();
                 let left = left.ok_or_else(|| Trouble::tool("nobody is left"))?;
                 let from = stage.world.node(left).data();
-                // Files come and go under it.
+                // Ignore errors, because the running node creates and deletes files during the copy.
                 let _ = shell("cp", &["-a", &from.to_string_lossy(), &data.to_string_lossy()]);
             }
             ByHand::NewNodes => stage.world.format(*index)?,
@@ -386,7 +388,8 @@ fn by_hand(stage: &mut Stage, gone: &Gone, way: ByHand) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// The node that is left gives readers what it gave before. That it takes nothing, the publisher shows, which never gives up.
+/// Checks that the surviving node still serves the same events. The publisher, which keeps retrying, shows that it
+/// accepts no writes.
 fn only_reads(stage: &Stage, gone: &Gone) -> Result<(), Trouble> {
     for index in stage.world.nodes_of(US) {
         let reading = read_node(&stage.world, index, STREAM, READ_WITHIN)?;

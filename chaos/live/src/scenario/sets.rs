@@ -1,6 +1,6 @@
-//! Fault 15: sets of replicas change again and again, under load and under faults: nodes are drained and taken into use
-//! again, replicas are moved, sets grow from three to five and shrink again, and now and then a node is killed meanwhile.
-//! Nothing is lost, and no set stays between two.
+//! Fault 15: replica sets change repeatedly under load. Nodes are drained and undrained, replicas are moved, sets grow
+//! from three to five and shrink again, and nodes are occasionally killed. No event may be lost, and every change must
+//! complete.
 
 use std::time::{Duration, Instant};
 
@@ -16,15 +16,15 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::{Context as _, Trouble};
 use crate::world::{DiskKind, Leading, Plan};
 
-/// One more than a shard has replicas.
+/// One more than the replication factor.
 const NODES: u8 = 4;
-/// Replicas of each shard.
+/// The default number of replicas per shard.
 const THREE: u32 = 3;
 const FIVE: u32 = 5;
 const CHANGED_WITHIN: Duration = Duration::from_secs(120);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// What operators ask for.
+/// An operator's request to change replica placement.
 #[derive(Clone, Debug)]
 enum Wish {
     Drain { node: u32, undo: bool },
@@ -32,7 +32,7 @@ enum Wish {
     Replicas(u32),
 }
 
-/// Runs it.
+/// Drains nodes and moves single replicas.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, Plan::quorum(NODES, DiskKind::Plain), Load::default(), |stage| {
         for round in 0..run.rounds(8, 1) {
@@ -44,7 +44,7 @@ pub fn run(run: Run) -> Outcome {
             ask(stage, Wish::Drain { node: victim as u32 + 1, undo: false })?;
             stage.fault(format!("{name}, which holds {held} shards, is drained"));
             if round % 2 == 1 {
-                // Not the drained one: a majority of each set stays.
+                // Kill a node other than the drained one, so that each set keeps a majority.
                 let others = stage.others(victim);
                 let killed = *others.choose(&mut stage.rng).ok_or_else(|| Trouble::tool("no other node"))?;
                 stage.pause(1500);
@@ -67,8 +67,8 @@ pub fn run(run: Run) -> Outcome {
     })
 }
 
-/// What a node has of a shard whose set it has left is a prefix, and nobody's copy; nor does a node give its readers more than it
-/// has. So where there are more nodes than replicas one is taken out of use in the end, and each of the others holds everything.
+/// Drains and retires one node, so that each remaining node has every shard for the final comparison. A node that has
+/// left a replica set keeps only a prefix of the shard, and serves no more than that.
 pub(super) fn retire_one(stage: &mut Stage) -> Result<(), Trouble> {
     let nodes = stage.world.nodes_of(US);
     let spare = *nodes.last().ok_or_else(|| Trouble::tool("there is no node"))?;
@@ -80,13 +80,13 @@ pub(super) fn retire_one(stage: &mut Stage) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// Whole sets: three replicas of each shard, then five, three, five, …
+/// Alternates the replication factor between three and five.
 pub fn three_to_five(run: Run) -> Outcome {
     Stage::play(run, Plan::quorum(FIVE as u8, DiskKind::Plain), Load::default(), |stage| {
         stage.wait_well()?;
         let since = stage.recorder.elapsed();
         let rounds = run.rounds(6, 1);
-        // Five in the end: each node holds everything then.
+        // End with five replicas, so that every node has every shard.
         for round in 0..2 * rounds + 1 {
             let replicas = if round % 2 == 0 { FIVE } else { THREE };
             ask(stage, Wish::Replicas(replicas))?;
@@ -114,7 +114,7 @@ pub fn three_to_five(run: Run) -> Outcome {
     })
 }
 
-/// Replicas that a node has.
+/// Counts the replicas on the node at `index`.
 fn holds(leading: &Leading, index: usize) -> usize {
     let known =
         leading.said.values().max_by_key(|shards| shards.iter().map(|shard| shard.version).sum::<u32>());
@@ -122,7 +122,7 @@ fn holds(leading: &Leading, index: usize) -> usize {
     shards.filter(|shard| shard.members.contains(&(index as u32 + 1))).count()
 }
 
-/// Moves a replica of a shard to the node that has none of it.
+/// Moves one replica of a random shard to the node that does not have it.
 fn move_one(stage: &mut Stage) -> Result<(), Trouble> {
     let leading = stage.wait_well()?;
     let shards = leading.said.values().next().cloned().unwrap_or_default();
@@ -156,7 +156,7 @@ pub(super) fn wait_for(stage: &Stage, what: &str, done: impl Fn(&Leading) -> boo
     Ok(())
 }
 
-/// Asks node after node until one takes it.
+/// Sends the request to each node in turn until one accepts it.
 fn ask(stage: &Stage, wish: Wish) -> Result<(), Trouble> {
     let until = Instant::now() + Duration::from_secs(30);
     let mut last = String::new();

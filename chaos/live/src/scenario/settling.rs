@@ -1,6 +1,8 @@
-//! Fault 8: a node has just settled a file of its volume, and is killed or loses power within one of the syncs that follow: of the index, which is to know the
-//! new places; of the next file, which tells what was released; of what is stored again; or wherever that meets it. What is kept is there, and so
-//! are the newest events of a stream that loses its beginning all the time.
+//! Fault 8: a node is killed or loses power right after settling (compacting) a volume file.
+//!
+//! The crash hits the sync of the index with the new locations, of the next file that records the release, of the
+//! rewritten data, or a random point. All retained events must survive, including the newest of a stream that retention
+//! trims continuously.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,30 +16,29 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::{Context as _, Trouble};
 use crate::world::{DiskKind, Plan};
 
-/// Whose syncs the node ends in, in turn; none: wherever that meets it.
+/// Path patterns of the syncs during which the node crashes, in turn. `None` is a random point.
 const STEPS: [Option<&str>; 4] = [Some("index/"), Some("volume/stock-"), Some(VOLUME), None];
-/// Whatever is dropped has its file settled at once.
+/// Storage settings that settle a file as soon as any of its data is deleted.
 const AT_ONCE: &[(&str, &str)] = &[("retention_check_every", "200ms"), ("dropped_leaves_within", "0s")];
-/// The stream that loses its beginning, and what is left of each of its lanes. It shares files with what is kept.
+/// The stream that retention trims to `RETENTION_BYTES` per lane. It shares files with the main stream.
 const SHORT: &str = "short";
 const LEFT: u64 = 20 << 10;
 const WITHIN: Duration = Duration::from_secs(120);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Less than a slow sync takes, or those that follow a settled file would be over.
+/// Shorter than a slow sync, so that the syncs after settling are not missed.
 const WATCH_EVERY: Duration = Duration::from_millis(5);
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     let plan = Plan { storage: AT_ONCE, ..Plan::quorum(1, DiskKind::Power) };
     Stage::play(run, plan, Load::default(), |stage| {
         let short = Short::begin(stage)?;
         for round in 0..run.rounds(16, 6) as usize {
-            // Each step twice: after a mere kill the system still writes what was not synced.
+            // Run each crash point twice, because after a plain kill the OS still writes unsynced data.
             let (turn, loses_power) = (round / 2, round % 2 == 1);
-            // So that each node meets each step.
+            // Rotate so that every node gets every crash point.
             let victim = (turn + turn / STEPS.len()) % stage.world.nodes();
             let step = STEPS[turn % STEPS.len()];
-            // A node that has settled files rests for a while. One that starts begins at once.
+            // Restart the node, because it pauses after settling files but settles immediately at start-up.
             stage.world.kill(&[victim])?;
             stage.world.node(victim).power()?.slow_syncs(step.map(|part| (part, SLOW)));
             stage.world.launch(victim)?;
@@ -74,7 +75,7 @@ pub fn run(run: Run) -> Outcome {
     })
 }
 
-/// Waits until a node that was started just now has settled a file.
+/// Waits until a newly started node has settled a file.
 fn wait_settled(stage: &Stage, index: usize) -> Result<(), Trouble> {
     let until = Instant::now() + WITHIN;
     while stage.world.metric(index, "meridian_settled_files_total", "").is_none_or(|files| files < 1.0) {
@@ -87,10 +88,10 @@ fn wait_settled(stage: &Stage, index: usize) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// The stream that loses its beginning, and who publishes to it.
+/// The continuously trimmed stream and its publisher.
 struct Short {
     publishing: Publishing,
-    /// Of its own: the laws are checked over a stream of which nothing goes.
+    /// A separate history, because the common invariants assume that no event is deleted.
     recorder: Recorder,
 }
 
@@ -109,7 +110,7 @@ impl Short {
         Ok(Self { publishing, recorder })
     }
 
-    /// Ends it. Every region has the newest events of each lane, where they were acknowledged.
+    /// Stops publishing and checks that every region has each lane's newest events at their acknowledged offsets.
     fn end(self, stage: &Stage) -> Result<(), Trouble> {
         self.publishing.stop(&stage.world)?;
         let mut acked: BTreeMap<String, BTreeMap<u64, String>> = BTreeMap::new();
@@ -124,7 +125,7 @@ impl Short {
         for region in 1..=stage.regions() {
             let until = Instant::now() + WITHIN;
             let look = || read_lanes(&stage.world, region, SHORT).and_then(|held| has_newest(&held, &acked));
-            // A copy may be behind, and what goes while somebody reads is a gap.
+            // Retry, because a mirror may lag, and trimming during a read causes a gap.
             while let Err(trouble) = look() {
                 if Instant::now() > until {
                     return Err(trouble);
@@ -136,7 +137,7 @@ impl Short {
     }
 }
 
-/// Whether lanes have lost their beginning, and nothing else.
+/// Checks that each lane has lost a prefix and nothing else.
 fn has_newest(
     held: &BTreeMap<String, Vec<Row>>,
     acked: &BTreeMap<String, BTreeMap<u64, String>>,
@@ -149,7 +150,7 @@ fn has_newest(
             return Err(Trouble::broken(format!("{lane} of {SHORT} begins at {first:?}")));
         };
         let is_missing = |(offset, id): &(&u64, &String)| held.get(*offset) != Some(&id.as_str());
-        // The last one is there in any case.
+        // The last acknowledged event must always be present.
         let mut newest = acked.range(first..).chain(acked.last_key_value());
         if let Some((offset, id)) = newest.find(is_missing) {
             return Err(Trouble::broken(format!(

@@ -1,4 +1,4 @@
-//! What every scenario stands on: a world, publishers and consumers in every region, the record.
+//! The harness shared by all scenarios: a cluster, a publisher and consumer in every region, and the recorded history.
 
 use std::time::{Duration, Instant};
 
@@ -12,38 +12,38 @@ use crate::scenario::{Outcome, Run};
 use crate::trouble::{Context as _, Trouble};
 use crate::world::{Plan, World};
 
-/// The stream of every scenario.
+/// The stream that every scenario publishes to.
 pub const STREAM: &str = "live";
 pub const PARTITIONS: u32 = 4;
 const AGREE_WITHIN: Duration = Duration::from_secs(120);
 const SEEN_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// A scenario under way.
+/// The cluster and clients of a running scenario.
 #[derive(Debug)]
 pub struct Stage {
     publishing: Vec<Publishing>,
     consuming: Vec<Consuming>,
     asking: Vec<Asking>,
-    /// Its record.
     pub recorder: Recorder,
-    /// Its chance.
+    /// Source of the scenario's random choices, seeded for reproducibility.
     pub rng: StdRng,
-    /// Set where publishers may be told errors.
+    /// Whether publish errors are acceptable in this scenario.
     pub errors_allowed: bool,
-    /// What was given up with disks.
+    /// Data loss that the scenario accepts because it destroyed disks.
     pub given_up: Vec<GivenUp>,
-    /// Cleared where breaches are what is looked for.
+    /// Whether to keep logs after a failure. Tests that expect violations clear it.
     pub keep_when_broken: bool,
-    /// Last: clients end before their world.
+    /// Declared last, so that the clients are dropped before the cluster.
     pub world: World,
 }
 
 impl Stage {
-    /// Starts a world in which every region publishes and reads, runs `play` in it, and judges.
+    /// Starts a cluster in which every region publishes and consumes, runs `scenario` and checks the invariants.
     ///
     /// # Errors
-    /// The machine cannot, or `play` says so; then configurations, logs and the record are left behind.
+    /// Fails if the host cannot run the cluster or `scenario` fails. Configs, logs and the history are kept after a
+    /// failure.
     pub fn play(
         run: Run,
         plan: Plan,
@@ -89,17 +89,16 @@ impl Stage {
         Ok(stage)
     }
 
-    /// How many regions there are.
     pub fn regions(&self) -> u8 {
         u8::try_from(self.world.regions().len()).unwrap_or(u8::MAX)
     }
 
-    /// Notes a fault that is injected now.
+    /// Logs and records an injected fault.
     pub fn fault(&self, what: impl Into<String>) {
         self.tell(what.into(), true);
     }
 
-    /// Notes that something was healed, or another step that is no fault.
+    /// Logs and records a step that is not a fault, such as healing one.
     pub fn step(&self, what: impl Into<String>) {
         self.tell(what.into(), false);
     }
@@ -110,10 +109,10 @@ impl Stage {
         self.recorder.note(What::Fault { what, counts });
     }
 
-    /// Waits until so many more events are acknowledged, over all regions.
+    /// Waits for `more` further acks, over all regions.
     ///
     /// # Errors
-    /// They are not in time.
+    /// Fails after one minute.
     pub fn wait_acks(&self, more: u64) -> Result<(), Trouble> {
         let (wanted, until) = (self.recorder.acks() + more, Instant::now() + Duration::from_secs(60));
         while self.recorder.acks() < wanted {
@@ -122,22 +121,22 @@ impl Stage {
                     "{more} more acknowledgements do not come within a minute"
                 )));
             }
-            // Fine, so that what follows comes right after an acknowledgement.
+            // Poll rapidly, so that the caller's next action closely follows an ack.
             std::thread::sleep(Duration::from_micros(200));
         }
         Ok(())
     }
 
-    /// Acknowledged events of one region's publisher so far.
+    /// Counts the acks of the region's SDK publisher.
     pub fn acks_of(&self, region: &str) -> u64 {
         let prefix = format!("{region}/0/");
         self.recorder.count(|what| matches!(what, What::Ack { id, .. } if id.starts_with(&prefix)))
     }
 
-    /// Waits until one region's publisher has so many more acknowledgements.
+    /// Waits for `more` further acks of the region's SDK publisher.
     ///
     /// # Errors
-    /// They are not in time.
+    /// Fails on timeout.
     pub fn wait_acks_of(&self, region: &str, more: u64, within: Duration) -> Result<(), Trouble> {
         let (wanted, until) = (self.acks_of(region) + more, Instant::now() + within);
         while self.acks_of(region) < wanted {
@@ -149,15 +148,15 @@ impl Stage {
         Ok(())
     }
 
-    /// Waits a random while, up to so many milliseconds.
+    /// Sleeps for a random time of up to `max_ms` milliseconds.
     pub fn pause(&mut self, most_ms: u64) {
         std::thread::sleep(Duration::from_millis(self.rng.random_range(0..=most_ms)));
     }
 
-    /// Starts nodes and waits until all are ready.
+    /// Starts the given nodes and waits until all nodes are ready.
     ///
     /// # Errors
-    /// One does not come up.
+    /// Fails if a node does not start.
     pub fn start_again(&mut self, indices: &[usize]) -> Result<(), Trouble> {
         for index in indices {
             self.world.launch(*index)?;
@@ -165,10 +164,11 @@ impl Stage {
         self.world.wait_all_ready()
     }
 
-    /// Every region has each lane from its first event on. Its readers would not tell: what it lacks, they get from another one.
+    /// Checks that every region still has each lane from offset 0. Reading would not reveal a loss, because missing
+    /// events are fetched from another region.
     ///
     /// # Errors
-    /// One has dropped some, or does not say.
+    /// Fails if a region has deleted events or does not respond.
     pub(super) fn nothing_was_dropped(&self) -> Result<(), Trouble> {
         for region in 1..=self.regions() {
             let endpoints = self.world.endpoints(region);
@@ -186,23 +186,23 @@ impl Stage {
         Ok(())
     }
 
-    /// Asks a node to create another stream, and does not wait for the answer.
+    /// Creates another stream in the background, through the region of the node at `index`.
     ///
     /// # Errors
-    /// The world has ended.
+    /// Fails if the cluster has shut down.
     pub fn create_stream_somewhere(&self, index: usize, name: &str) -> Result<(), Trouble> {
         let (endpoints, name) = (self.world.endpoints(self.world.node(index).place().0), name.to_owned());
         let work = async move {
             let settings = StreamSettings { partitions: 1, ..StreamSettings::default() };
             if let Ok(client) = crate::world::client(endpoints, Duration::from_secs(30)) {
-                // Whether it succeeds is not what is looked at.
+                // The result does not matter.
                 let _ = client.admin().create_stream(&name, settings).await;
             }
         };
         self.world.clients.spawn(work).map(drop)
     }
 
-    /// Publishers stop, copies agree, everything is read and judged.
+    /// Stops the publishers, waits for all nodes to agree, reads the final state and checks the invariants.
     fn judge(&mut self) -> Outcome {
         for publishing in std::mem::take(&mut self.publishing) {
             publishing.stop(&self.world)?;
@@ -219,7 +219,7 @@ impl Stage {
             errors_allowed: self.errors_allowed,
             given_up: self.given_up.clone(),
         };
-        // Consumers have their own pace; what they never see, no law covers.
+        // Wait for the consumers to catch up, because their invariant covers only events that they received.
         let until = Instant::now() + SEEN_WITHIN;
         while evidence.seen() < events && Instant::now() < until {
             std::thread::sleep(LOOK_EVERY);

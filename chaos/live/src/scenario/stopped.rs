@@ -1,5 +1,5 @@
-//! Fault 11: the leader stands still for 30 s and goes on. Others lead meanwhile; what it was asked before and while it
-//! stood, it must not acknowledge by itself.
+//! Fault 11: the leader is paused for 30 s and then resumes. Other nodes must take over, and it must not acknowledge on
+//! its own any request received before or during the pause.
 
 use std::time::Duration;
 
@@ -15,10 +15,9 @@ use crate::world::DiskKind;
 
 const STOPPED: Duration = Duration::from_secs(30);
 const STOPPED_SHORT: Duration = Duration::from_secs(6);
-/// Until others acknowledge, everywhere.
+/// Time allowed until other nodes acknowledge in all lanes.
 const RESUMES_WITHIN: Duration = Duration::from_secs(4);
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, plan(DiskKind::Plain), Load::default(), |stage| {
         let stopped = if run.short { STOPPED_SHORT } else { STOPPED };
@@ -29,7 +28,7 @@ pub fn run(run: Run) -> Outcome {
             let since = stage.recorder.elapsed();
             stage.world.node_mut(leader).signal(Signal::STOP);
             stage.fault(format!("{name}, which leads {led} shards, stands still"));
-            // It reads these first of all when it goes on, as one that believes to lead.
+            // The node reads these requests first when it resumes, while it still believes that it leads.
             let raw = Raw::of_node(stage, leader)?;
             let mut asked = Vec::new();
             for partition in 0..PARTITIONS {
@@ -48,7 +47,7 @@ pub fn run(run: Run) -> Outcome {
                     _ => refused += 1,
                 }
             }
-            // Where those that are acknowledged lie, the laws look up.
+            // The invariants verify the positions of any acknowledged events.
             stage.step(format!(
                 "{name} goes on; of what it found waiting, {acked} acknowledged, {refused} not"
             ));

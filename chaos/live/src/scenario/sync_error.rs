@@ -1,4 +1,4 @@
-//! Fault 9: a sync fails with EIO. The process ends, by itself, and nothing that it wrote since is acknowledged.
+//! Fault 9: a sync fails with EIO. The process must exit by itself and acknowledge nothing that it wrote afterwards.
 
 use std::time::Duration;
 
@@ -8,11 +8,10 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::Trouble;
 use crate::world::{DiskKind, Plan};
 
-/// Whose syncs fail: the log of events, and the log of the catalog.
+/// Paths whose syncs fail: the event log and the catalog's log.
 const PARTS: [&str; 2] = ["volume/volume-", "catalog/"];
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     let plan = Plan { disk: DiskKind::Power, ..Plan::default() };
     Stage::play(run, plan, Load::default(), |stage| {
@@ -24,7 +23,7 @@ pub fn run(run: Run) -> Outcome {
             let part = PARTS[(round / stage.world.nodes()) % PARTS.len()];
             stage.world.node(victim).power()?.fail_syncs(part, 1);
             stage.fault(format!("the next sync of {part} of {name} fails"));
-            // So that the catalog has something to write.
+            // Create a stream so that the catalog has something to write.
             let other = (victim + 1) % stage.world.nodes();
             stage.create_stream_somewhere(other, &format!("probe-{round}"))?;
             let gone = stage.world.node_mut(victim).wait_gone(ENDS_WITHIN);
@@ -39,7 +38,7 @@ pub fn run(run: Run) -> Outcome {
                 return Err(trouble);
             }
             stage.step(format!("{name} ended: {:?}", stage.world.node(victim).last_exit()));
-            // The blocks of a sync that failed are seen while they are in memory, and are nowhere else.
+            // The blocks of a failed sync exist only in the page cache, so drop them.
             stage.world.node(victim).power()?.lose_power(Loss::All)?;
             stage.start_again(&[victim])?;
         }

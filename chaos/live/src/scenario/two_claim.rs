@@ -1,7 +1,8 @@
-//! Fault 14: two claim one epoch. A leader stands still until it is taken for dead, and the node that drives placement
-//! stands still in the midst of the election; another takes over what it finds begun, and then the first goes on with what
-//! it was about, as does the leader. Of each shard at most one node leads in an epoch. What a node does that sees a breach,
-//! the simulation shows: nothing here can make one.
+//! Fault 14: two nodes compete for one epoch. At most one node may lead a shard in any epoch.
+//!
+//! A leader is paused until it is declared dead, and the placement driver is paused in the middle of the election.
+//! Another driver takes over the unfinished election, and then both paused nodes resume their work. A node's reaction
+//! to an actual violation is tested in the simulator, because none can be caused here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,15 +16,14 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::Trouble;
 use crate::world::DiskKind;
 
-/// One that is not heard for a second is dead: the election is under way some time around that.
+/// A node is declared dead after one second without contact, so the election runs at about this time.
 const MIDST: std::ops::Range<u64> = 930..1150;
 const BACK_WITHIN: Duration = Duration::from_secs(40);
 const LOOK_EVERY: Duration = Duration::from_millis(30);
 
-/// Who said that it leads, by shard and epoch.
+/// The nodes that claimed leadership, by shard and epoch.
 type Claims = BTreeMap<(u32, u32), BTreeSet<usize>>;
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, plan(DiskKind::Plain), Load::default(), |stage| {
         let mut claims = Claims::new();
@@ -59,7 +59,7 @@ pub fn run(run: Run) -> Outcome {
 }
 
 impl Stage {
-    /// Asks all nodes again and again what they lead, for so long.
+    /// Polls all nodes' leadership claims for `duration`, and fails if two claim the same epoch of a shard.
     fn watch(&self, claims: &mut Claims, during: Duration) -> Result<(), Trouble> {
         let until = Instant::now() + during;
         while Instant::now() < until {

@@ -1,4 +1,4 @@
-//! Fault 20: the WAN is down for long, then back. Every region goes on alone; then all hold the same bytes.
+//! Fault 20: a long WAN outage. Every region must keep working alone, and all must have identical bytes afterwards.
 
 use std::time::Duration;
 
@@ -7,11 +7,10 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::Trouble;
 use crate::world::Plan;
 
-/// An hour, live.
+/// Stands in for an outage of an hour.
 const DOWN: Duration = Duration::from_secs(90);
 const DOWN_SHORT: Duration = Duration::from_secs(10);
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     let load = Load { padding: 1000, ..Load::default() };
     Stage::play(run, Plan::default(), load, |stage| {
@@ -30,7 +29,7 @@ pub fn run(run: Run) -> Outcome {
 }
 
 impl Stage {
-    /// Law 8, as the kernel counts it: no node holds more than it says that it may.
+    /// Checks invariant 8: no node's resident memory exceeds the bound that it reports.
     pub(super) fn memory_is_bounded(&self) -> Result<(), Trouble> {
         for index in 0..self.world.nodes() {
             let node = self.world.node(index);

@@ -1,4 +1,5 @@
-//! Fault 16: a node comes back under its old id with an empty disk, and then with a newly formatted one. It is refused.
+//! Fault 16: a node returns under its old ID with an empty disk, and then with a newly formatted one. It must be
+//! rejected both times.
 
 use std::time::{Duration, Instant};
 
@@ -7,10 +8,9 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::{Context as _, Trouble};
 use crate::world::Plan;
 
-/// How long a refused node may try, and must not serve.
+/// Time for which the rejected node is watched to confirm that it does not serve.
 const WATCHED: Duration = Duration::from_secs(12);
 
-/// Runs it.
 pub fn run(run: Run) -> Outcome {
     Stage::play(run, Plan::default(), Load::default(), |stage| {
         for victim in 0..run.rounds(3, 1) as usize {
@@ -36,7 +36,7 @@ pub fn run(run: Run) -> Outcome {
     })
 }
 
-/// It ends, or it stays and serves nothing.
+/// Starts the node and checks that it either exits or never becomes ready.
 fn is_refused(stage: &mut Stage, victim: usize) -> Result<(), Trouble> {
     stage.world.launch(victim)?;
     let until = Instant::now() + WATCHED;

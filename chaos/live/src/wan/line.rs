@@ -1,4 +1,5 @@
-//! One direction of a link, as a queue: when does a packet that comes now come out? Time and chance are inputs.
+//! Models one direction of a WAN link as a queue that computes each packet's delivery time. Time and randomness are
+//! inputs.
 
 use std::time::{Duration, Instant};
 
@@ -6,37 +7,34 @@ use rand::{Rng, RngExt as _};
 
 use crate::wan::Profile;
 
-/// What passed, and what did not.
+/// Packet counters of one link direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counted {
-    /// Packets that came out, or will.
+    /// Packets that were or will be delivered.
     pub passed: u64,
-    /// Their bytes.
+    /// Total size of the passed packets.
     pub bytes: u64,
-    /// Packets that vanished, for whatever reason.
+    /// Packets dropped for any reason.
     pub lost: u64,
 }
 
-/// A direction's state.
+/// The state of one link direction.
 #[derive(Debug)]
 pub struct Line {
-    /// What it is like now.
     pub profile: Profile,
-    /// What it did so far.
     pub counted: Counted,
-    /// When the sender's end has put everything on the wire.
+    /// Time at which all queued packets have been transmitted.
     free_at: Instant,
-    /// When the packet before comes out: none passes it.
+    /// Delivery time of the previous packet, which no later packet may precede.
     last_due: Instant,
 }
 
 impl Line {
-    /// An idle line.
     pub fn new(profile: Profile, now: Instant) -> Self {
         Self { profile, counted: Counted::default(), free_at: now, last_due: now }
     }
 
-    /// When a packet of so many bytes comes out; none: never.
+    /// Returns the delivery time of a packet of `bytes` bytes, or `None` if it is dropped.
     pub fn offer(&mut self, now: Instant, bytes: usize, rng: &mut impl Rng) -> Option<Instant> {
         let due = self.due(now, bytes, rng);
         match due {

@@ -1,9 +1,8 @@
-//! A WAN of our own between regions: what a router sends to another region goes through user space, and comes out later,
-//! fewer, slower or not at all.
+//! A user-space WAN simulator that delays, drops and rate-limits packets between regions.
 //!
-//! Flows in: IP packets from a TUN device in each region's router, and a [`Profile`] for each direction, changeable at any
-//! time. Flows out: the same packets on the other region's device. Must never hold more than a profile's queue and what
-//! is in flight, nor reorder the packets of a direction.
+//! IP packets are read from a TUN device in each region's router and written to the destination region's device. Each
+//! direction has a [`LinkProfile`], which can change at any time. Packets in one direction are never reordered, and
+//! only the profile's queue and the in-flight packets are buffered.
 
 mod line;
 mod profile;

@@ -1,28 +1,28 @@
-//! What a direction between two regions is like.
+//! The delay, loss and bandwidth settings of a WAN link.
 
 use std::time::Duration;
 
-/// One direction of a link between two regions.
+/// The settings of one direction of a link between two regions.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Profile {
-    /// How long a packet is under way: half a round trip.
+    /// One-way delay.
     pub delay: Duration,
-    /// Up to so much more, evenly spread. Packets keep their order all the same.
+    /// Maximum extra delay, uniformly distributed. Packets still keep their order.
     pub jitter: Duration,
-    /// The share of packets that vanish, 0 to 1.
+    /// Fraction of packets that are dropped, from 0 to 1.
     pub loss: f64,
-    /// Bits a second; none: as fast as the machine.
+    /// Bits per second, or `None` for unlimited.
     pub bandwidth: Option<u64>,
-    /// How long a packet may wait for its turn before the queue is full and drops it.
+    /// A packet is dropped if it would have to queue for longer than this.
     pub queue: Duration,
-    /// Packets larger than this vanish while smaller ones pass: a connection stays up and makes no progress.
+    /// Larger packets are dropped, so that a connection stays up without making progress.
     pub largest: Option<usize>,
-    /// Whether anything passes at all.
+    /// If false, all packets are dropped.
     pub up: bool,
 }
 
 impl Profile {
-    /// A sound line with this delay in one direction.
+    /// Returns a lossless profile with the given one-way delay.
     pub fn with_delay(delay: Duration) -> Self {
         Self {
             delay,
@@ -35,7 +35,7 @@ impl Profile {
         }
     }
 
-    /// The same, cut.
+    /// Returns this profile with the link down.
     #[must_use]
     pub fn down(self) -> Self {
         Self { up: false, ..self }

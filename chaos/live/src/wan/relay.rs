@@ -1,4 +1,5 @@
-//! The relay: a TUN device in each region's router, a thread that reads each, a thread that writes each when it is time.
+//! Relays packets between regions. Each region's router has a TUN device, with one thread that reads it and one that
+//! writes packets when they are due.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
@@ -18,15 +19,15 @@ use crate::wan::{Counted, Line, Profile};
 
 const DEVICE: &str = "wan0";
 const MTU: u16 = 1500;
-/// How many packets wait in a device until its thread reads them: as many as Linux allows, which is more than a connection has on its way. With
-/// the 500 that a device comes with, a burst lost what no profile says.
+/// Transmit queue length of each device: the Linux maximum, which exceeds what a connection has in flight. The default
+/// of 500 drops packets in bursts, regardless of the profile.
 const DEVICE_QUEUE: u32 = 32 * 1024 - 1;
-/// How long a thread may not see that it shall end.
+/// Maximum time until a thread notices the stop signal.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// TTL and addresses lie in the first 20 bytes of an IPv4 packet.
+/// The first 20 bytes of an IPv4 packet contain its TTL and addresses.
 const HEADER: usize = 20;
 
-/// The WAN between the regions of a world. Dropped, its threads end; the devices go with their namespaces.
+/// The WAN between a cluster's regions. Its threads stop on drop, and the devices are removed with their namespaces.
 #[derive(Debug)]
 pub struct Relay {
     lines: Lines,
@@ -48,7 +49,7 @@ impl std::fmt::Debug for Stop {
     }
 }
 
-/// A region's end: its device, and what waits for its time to come out there.
+/// A region's TUN device and the packets waiting to be delivered to it.
 struct End {
     device: SyncDevice,
     waiting: Mutex<Waiting>,
@@ -61,16 +62,16 @@ impl std::fmt::Debug for End {
     }
 }
 
-/// The packets under way to an end. None passes another of its line, so each line is a queue.
+/// The packets in flight to one region, in one FIFO queue per source region.
 #[derive(Default)]
 struct Waiting {
     lines: BTreeMap<u8, VecDeque<(Instant, Vec<u8>)>>,
-    /// Buffers to use again: to allocate each costs more than to carry what is in it.
+    /// Reusable buffers, because allocating one per packet costs more than forwarding it.
     spare: Vec<Vec<u8>>,
 }
 
 impl Waiting {
-    /// Takes a packet. Whether it may be the next to come out.
+    /// Queues a packet and returns whether it may be the next one due.
     fn push(&mut self, from: u8, due: Instant, packet: &[u8]) -> bool {
         let mut buffer = self.spare.pop().unwrap_or_default();
         buffer.clear();
@@ -80,17 +81,17 @@ impl Waiting {
         line.len() == 1
     }
 
-    /// When the next one comes out, and of which line.
+    /// Returns the delivery time and source region of the next packet.
     fn next(&self) -> Option<(Instant, u8)> {
         self.lines.iter().filter_map(|(from, line)| Some((line.front()?.0, *from))).min()
     }
 }
 
 impl Relay {
-    /// Connects all regions, with `profile(from, to)` in each direction.
+    /// Connects all regions, with `profile(from, to)` for each direction.
     ///
     /// # Errors
-    /// Without TUN: [`Trouble::Skip`].
+    /// Returns [`ChaosError::Skip`] without TUN support.
     pub fn start(
         spaces: &Namespaces,
         seed: u64,
@@ -136,21 +137,21 @@ impl Relay {
         Ok(())
     }
 
-    /// Changes one direction.
+    /// Updates the profile of one direction.
     pub fn change(&self, from: u8, to: u8, change: impl FnOnce(&mut Profile)) {
         if let Some(line) = self.lines.get(&(from, to)) {
             change(&mut line.lock().profile);
         }
     }
 
-    /// Changes both directions of every link.
+    /// Updates the profiles of all links in both directions.
     pub fn change_all(&self, change: impl Fn(&mut Profile)) {
         for line in self.lines.values() {
             change(&mut line.lock().profile);
         }
     }
 
-    /// Changes all links of a region, in both directions.
+    /// Updates the profiles of all links to and from `region`.
     pub fn change_region(&self, region: u8, change: impl Fn(&mut Profile)) {
         for ((from, to), line) in self.lines.iter() {
             if *from == region || *to == region {
@@ -159,7 +160,7 @@ impl Relay {
         }
     }
 
-    /// What one direction did so far.
+    /// Returns the counters of one direction.
     pub fn counted(&self, from: u8, to: u8) -> Counted {
         self.lines.get(&(from, to)).map(|line| line.lock().counted).unwrap_or_default()
     }
@@ -178,7 +179,7 @@ impl Drop for Relay {
     }
 }
 
-/// In the router's namespace; the device works from any thread afterwards.
+/// Creates the TUN device. It must be called in the router's namespace, but the device then works from any thread.
 fn open_device() -> Result<SyncDevice, Trouble> {
     DeviceBuilder::new()
         .name(DEVICE)
@@ -192,13 +193,13 @@ fn open_device() -> Result<SyncDevice, Trouble> {
 fn read(from: u8, lines: &Lines, ends: &BTreeMap<u8, Arc<End>>, stop: &Stop, mut rng: StdRng) {
     let mut buffer = vec![0; usize::from(MTU) + 64];
     while !stop.asked.load(Ordering::Acquire) {
-        // An interrupted read, or a device that is gone with its namespace: look whether to go on.
+        // On an interrupted read or a removed device, loop to check the stop signal.
         let read = ends[&from].device.recv_intr_timeout(&mut buffer, &stop.wakes, Some(LOOK_EVERY));
         let Ok(length) = read else { continue };
         let Some(to) = destination(&buffer[..length]).filter(|to| *to != from) else { continue };
         let (Some(line), Some(end)) = (lines.get(&(from, to)), ends.get(&to)) else { continue };
         let Some(due) = line.lock().offer(Instant::now(), length, &mut rng) else { continue };
-        // Whoever waits for an earlier one need not be woken for each that comes behind it.
+        // Wake the writer only if this packet may be due before the one it is waiting for.
         if end.waiting.lock().push(from, due, &buffer[..length]) {
             end.earlier.notify_one();
         }
@@ -219,7 +220,7 @@ fn write(end: &End, stop: &Stop) {
                 let first = waiting.lines.get_mut(&from).and_then(VecDeque::pop_front);
                 if let Some((_, packet)) = first {
                     parking_lot::MutexGuard::unlocked(&mut waiting, || {
-                        // What the device does not take is lost, as on a wire.
+                        // A packet that the device rejects is lost, as on a real network.
                         let _ = end.device.send(&packet);
                     });
                     waiting.spare.push(packet);

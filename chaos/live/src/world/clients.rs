@@ -1,4 +1,4 @@
-//! Those who talk to nodes from outside: a runtime whose threads are in the clients' namespace.
+//! Runs client tasks on a runtime whose threads are in the clients' network namespace.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -18,17 +18,17 @@ pub struct Clients {
     runtime: Option<Runtime>,
 }
 
-/// A runtime whose sockets are in the clients' namespace, of the world that there is.
+/// Builds a runtime whose threads enter the clients' namespace of the current cluster.
 ///
 /// # Errors
-/// It cannot be made.
+/// Fails if the runtime cannot be created.
 pub fn client_runtime() -> Result<Runtime, Trouble> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .on_thread_start(|| {
             if let Err(trouble) = enter_for_good(Place::Clients) {
-                // Its sockets would be on the machine's own network: nothing may be tried there.
+                // Abort, because this thread's sockets would otherwise use the host's network.
                 crate::say(&format!("a client's thread cannot enter its namespace: {trouble}"));
                 std::process::abort();
             }
@@ -42,10 +42,10 @@ impl Clients {
         Ok(Self { runtime: Some(client_runtime()?) })
     }
 
-    /// Runs something to its end, on a thread that is in the clients' namespace.
+    /// Runs `work` to completion in the clients' namespace.
     ///
     /// # Errors
-    /// It panicked.
+    /// Fails if the task panics.
     pub fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -54,10 +54,10 @@ impl Clients {
         runtime.block_on(runtime.spawn(work)).context("a client")
     }
 
-    /// Lets something go on in the background.
+    /// Spawns `work` in the clients' namespace.
     ///
     /// # Errors
-    /// The world has ended.
+    /// Fails if the runtime has shut down.
     pub fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -65,10 +65,10 @@ impl Clients {
         Ok(self.runtime()?.spawn(work))
     }
 
-    /// Waits for what went on in the background.
+    /// Blocks until a spawned task completes.
     ///
     /// # Errors
-    /// It panicked.
+    /// Fails if the task panicked.
     pub fn join<T>(&self, task: tokio::task::JoinHandle<T>) -> Result<T, Trouble> {
         self.runtime()?.block_on(task).context("a client")
     }
@@ -86,10 +86,10 @@ impl Drop for Clients {
     }
 }
 
-/// A client of a region. Call it from within the clients' runtime: its connections belong there.
+/// Creates an SDK client for a region. Call it on the clients' runtime, so that its connections are in their namespace.
 ///
 /// # Errors
-/// An endpoint that is none.
+/// Fails if an endpoint is invalid.
 pub(crate) fn client(endpoints: Vec<String>, retry_for: Duration) -> Result<Client, Trouble> {
     let options = ClientOptions {
         retry_for,
@@ -100,10 +100,10 @@ pub(crate) fn client(endpoints: Vec<String>, retry_for: Duration) -> Result<Clie
     Client::connect(endpoints, options).context("a client")
 }
 
-/// A client of one node alone: it answers for itself, or does not.
+/// Creates an SDK client that uses only this node, without discovering others.
 ///
 /// # Errors
-/// As [`client`].
+/// See [`client`].
 pub(crate) fn client_of_one(endpoint: String, retry_for: Duration) -> Result<Client, Trouble> {
     let options = ClientOptions {
         discover: false,
@@ -115,7 +115,7 @@ pub(crate) fn client_of_one(endpoint: String, retry_for: Duration) -> Result<Cli
     Client::connect(vec![endpoint], options).context("a client")
 }
 
-/// `GET path`: the status and the body. No HTTP library is needed for that.
+/// Sends a minimal HTTP GET request and returns the status and body.
 pub(super) fn get(address: SocketAddr, path: &str) -> Result<(u16, String), Trouble> {
     enter(Place::Clients, || {
         let mut stream = TcpStream::connect_timeout(&address, ANSWER_WITHIN)?;

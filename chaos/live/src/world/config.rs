@@ -1,4 +1,4 @@
-//! Every node's `node.toml`, as text: written from what is documented, not with the product's own types.
+//! Generates each node's `node.toml`. It follows the documented format instead of using Meridian's own config types.
 
 use std::net::{SocketAddr, SocketAddrV4};
 
@@ -16,12 +16,10 @@ fn address(place: (u8, u8), port: u16) -> SocketAddr {
     SocketAddrV4::new(Place::of_node(place.0, place.1), port).into()
 }
 
-/// What clients dial.
 pub fn client_url(place: (u8, u8)) -> String {
     format!("http://{}", address(place, CLIENT_PORT))
 }
 
-/// What operators dial.
 pub fn admin_address(place: (u8, u8)) -> SocketAddr {
     address(place, ADMIN_PORT)
 }
@@ -30,7 +28,7 @@ fn table<const N: usize>(rows: [(&str, Value); N]) -> Table {
     rows.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
-/// All nodes' files, in the order of [`Plan::places`].
+/// Returns the config of every node, in the order of [`ClusterSpec::locations`].
 pub fn texts(plan: &Plan) -> Result<Vec<String>, Trouble> {
     let name = |region: u8| plan.regions[usize::from(region) - 1].clone();
     let peer_url = |place| format!("http://{}", address(place, PEER_PORT));
@@ -58,7 +56,7 @@ pub fn texts(plan: &Plan) -> Result<Vec<String>, Trouble> {
             own.insert("advertise_peer".to_owned(), peer_url(place).into());
             own.insert("advertise_client".to_owned(), client_url(place).into());
         }
-        // Small files: a volume grows over many of them.
+        // Use small files, so that a volume spans many of them.
         let mut storage =
             table([("file_bytes", "16MiB".into()), ("max_round_bytes", "1MiB".into()), ("stock", 1.into())]);
         storage.extend(plan.storage.iter().map(|(key, value)| ((*key).to_owned(), Value::from(*value))));
@@ -71,7 +69,7 @@ pub fn texts(plan: &Plan) -> Result<Vec<String>, Trouble> {
                     ("client", listen(CLIENT_PORT)),
                     ("peer", listen(PEER_PORT)),
                     ("admin", listen(ADMIN_PORT)),
-                    // The namespaces have no way out.
+                    // This is safe because the namespaces have no route to the outside.
                     ("insecure_non_loopback", true.into()),
                 ])
                 .into(),

@@ -1,4 +1,4 @@
-//! A world of regions × nodes: each node a process in a namespace of its own, on a disk of its own.
+//! Runs a multi-region cluster in which each node is a process with its own network namespace and disk.
 
 mod clients;
 mod config;
@@ -26,33 +26,34 @@ pub use node::{Disk, Node};
 pub use plan::{DiskKind, Plan};
 pub use shards::Leading;
 
-/// How long nodes may take until all are ready.
+/// Time allowed for a node to become ready.
 const READY_WITHIN: Duration = Duration::from_secs(90);
-/// What worlds' folders are called; leftovers are found by it.
+/// Prefix of cluster directories, used to find leftovers.
 const FOLDER: &str = "mlive-world-";
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// What a command came to.
+/// The result of a CLI command.
 #[derive(Clone, Debug)]
 pub struct Said {
-    /// Whether it did what it was asked.
+    /// Whether the command exited successfully.
     pub done: bool,
-    /// What it printed, and what it said besides.
+    /// Stdout followed by stderr.
     pub text: String,
 }
 
-/// A running world. Dropped, everything goes: processes, relay, mounts, namespaces, in this order. After a panic its logs stay.
+/// A running cluster. Dropping it removes the processes, relay, mounts and namespaces, in that order. Logs are kept
+/// after a panic.
 #[derive(Debug)]
 pub struct World {
     nodes: Vec<Node>,
-    /// Those who talk to nodes from outside.
+    /// Runtime for client tasks.
     pub clients: Clients,
-    /// Between the regions.
+    /// The simulated WAN between the regions.
     pub relay: Relay,
-    /// Between any two places.
+    /// Blocks traffic between any two hosts.
     pub cuts: Cuts,
     regions: Vec<String>,
-    /// Nodes that are not in use: spares, and those that were taken out of it.
+    /// Indexes of the spare and retired nodes.
     idle: BTreeSet<usize>,
     folder: TempDir,
     binary: PathBuf,
@@ -61,10 +62,10 @@ pub struct World {
 }
 
 impl World {
-    /// Starts a world and waits until all of it is ready.
+    /// Starts a cluster and waits until all nodes are ready.
     ///
     /// # Errors
-    /// The machine cannot ([`Trouble::Skip`]), or a node does not come up.
+    /// Returns [`ChaosError::Skip`] if the host lacks a prerequisite. Also fails if a node does not start.
     pub fn start(plan: &Plan) -> Result<Self, Trouble> {
         let alone = Alone::wait()?;
         let spaces = Namespaces::make(&alone, &plan.room())?;
@@ -102,10 +103,10 @@ impl World {
         Ok(world)
     }
 
-    /// Removes the folders of runs that were interrupted. Those that were kept for their logs hold no data, and stay.
+    /// Removes the directories of interrupted runs. Those kept for their logs contain no data and are left in place.
     ///
     /// # Errors
-    /// The folder for temporary files cannot be read.
+    /// Fails if the temporary directory cannot be read.
     pub(crate) fn remove_leftovers() -> Result<(), Trouble> {
         for entry in
             std::fs::read_dir(std::env::temp_dir()).context("the folder for temporary files")?.flatten()
@@ -116,37 +117,36 @@ impl World {
                 nodes.into_iter().any(|node| node.path().join("data").exists())
             };
             if is_ours && holds_data() {
-                // A node that is about to end may still write there; then the next run removes it.
+                // An exiting node may still be writing here, in which case the next run removes the directory.
                 let _ = std::fs::remove_dir_all(entry.path());
             }
         }
         Ok(())
     }
 
-    /// The regions' names.
+    /// Returns the region names.
     pub fn regions(&self) -> &[String] {
         &self.regions
     }
 
-    /// How many nodes there are, over all regions.
+    /// Returns the number of nodes in all regions, including inactive ones.
     pub fn nodes(&self) -> usize {
         self.nodes.len()
     }
 
-    /// A node by its index, region by region.
+    /// Returns a node by index. Founders come first, region by region.
     pub fn node(&self, index: usize) -> &Node {
         &self.nodes[index]
     }
 
-    /// The same, to change.
     pub fn node_mut(&mut self, index: usize) -> &mut Node {
         &mut self.nodes[index]
     }
 
-    /// A region's first node.
+    /// Returns the index of the region's first node.
     ///
     /// # Errors
-    /// There is no such region.
+    /// Fails if the region does not exist.
     pub fn first_of(&self, region: &str) -> Result<usize, Trouble> {
         let number = self.regions.iter().position(|name| name == region);
         let number = number.ok_or_else(|| Trouble::tool(format!("there is no region {region}")))?;
@@ -154,59 +154,59 @@ impl World {
         found.ok_or_else(|| Trouble::tool(format!("region {region} has no node")))
     }
 
-    /// What clients of a region dial: all its nodes that are in use.
+    /// Returns the client URLs of the region's active nodes.
     pub fn endpoints(&self, region: u8) -> Vec<String> {
         self.nodes_of(region).into_iter().map(|index| self.endpoint(index)).collect()
     }
 
-    /// All nodes that are in use: founders but those that were taken out of it, and spares that were taken into it.
+    /// Returns the indexes of all active nodes: founders that are not retired, and activated spares.
     pub fn in_use(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|index| !self.idle.contains(index)).collect()
     }
 
-    /// Takes a node out of use, for good: what it has stored is nobody's copy any more.
+    /// Kills a node and retires it permanently, so that its data no longer counts as a replica.
     ///
     /// # Errors
-    /// It stays.
+    /// Fails if the process does not exit.
     pub fn retire(&mut self, index: usize) -> Result<(), Trouble> {
         self.idle.insert(index);
         self.kill(&[index])
     }
 
-    /// A spare is in use from now on.
+    /// Marks a spare as active.
     pub fn take_into_use(&mut self, index: usize) {
         self.idle.remove(&index);
     }
 
-    /// A region's nodes that are in use, by their indices.
+    /// Returns the indexes of the region's active nodes.
     pub fn nodes_of(&self, region: u8) -> Vec<usize> {
         self.in_use().into_iter().filter(|index| self.nodes[*index].place().0 == region).collect()
     }
 
-    /// A region's nodes that are not in use.
+    /// Returns the indexes of the region's spare and retired nodes.
     pub fn idle_of(&self, region: u8) -> Vec<usize> {
         self.idle.iter().copied().filter(|index| self.nodes[*index].place().0 == region).collect()
     }
 
-    /// What clients dial to reach this node.
+    /// Returns the node's client URL.
     pub fn endpoint(&self, index: usize) -> String {
         config::client_url(self.nodes[index].place())
     }
 
-    /// Cuts what one node sends to another.
+    /// Drops the packets that node `from` sends to node `to`.
     ///
     /// # Errors
-    /// Without `nft`: [`Trouble::Skip`].
+    /// Returns [`ChaosError::Skip`] without `nft`.
     pub fn cut(&mut self, from: usize, to: usize) -> Result<(), Trouble> {
         let (region, node) = self.nodes[to].place();
         let from = self.address(from);
         self.cuts.cut(from, Place::Node(region, node), Cut::Drop)
     }
 
-    /// Cuts a node off from all others, in both directions; clients still reach it.
+    /// Partitions a node from all other nodes in both directions. Clients can still reach it.
     ///
     /// # Errors
-    /// As [`World::cut`].
+    /// See [`LiveCluster::block_traffic`].
     pub fn leave_alone(&mut self, index: usize) -> Result<(), Trouble> {
         for other in (0..self.nodes.len()).filter(|other| *other != index) {
             self.cut(other, index)?;
@@ -215,10 +215,10 @@ impl World {
         Ok(())
     }
 
-    /// The same, and from clients.
+    /// Partitions a node from all other nodes and from clients.
     ///
     /// # Errors
-    /// As [`World::cut`].
+    /// See [`LiveCluster::block_traffic`].
     pub fn isolate(&mut self, index: usize) -> Result<(), Trouble> {
         self.leave_alone(index)?;
         let (region, node) = self.nodes[index].place();
@@ -227,28 +227,28 @@ impl World {
         self.cuts.cut(from, Place::Clients, Cut::Drop)
     }
 
-    /// Starts a node; returns at once.
+    /// Starts a node without waiting for it to be ready.
     ///
     /// # Errors
-    /// It runs, or cannot be started.
+    /// Fails if it is already running or cannot be spawned.
     pub fn launch(&mut self, index: usize) -> Result<(), Trouble> {
         let binary = self.binary.clone();
         self.nodes[index].launch(&binary)
     }
 
-    /// Makes a node's folder new, as `meridian format` does.
+    /// Runs `meridian format` for a node.
     ///
     /// # Errors
-    /// The command fails.
+    /// Fails if the command fails.
     pub fn format(&mut self, index: usize) -> Result<(), Trouble> {
         let binary = self.binary.clone();
         self.nodes[index].format(&binary)
     }
 
-    /// Runs a command as an operator does, from where clients are.
+    /// Runs a `meridian` command in the clients' namespace.
     ///
     /// # Errors
-    /// It cannot be run; what it comes to is in [`Said`].
+    /// Fails only if the command cannot be spawned. Its exit status is in [`CommandOutput`].
     pub fn operate(&self, arguments: &[&str]) -> Result<Said, Trouble> {
         enter(Place::Clients, || {
             let ended = Command::new(&self.binary).args(arguments).stdin(Stdio::null()).output();
@@ -258,10 +258,10 @@ impl World {
         })
     }
 
-    /// SIGKILL to these at once; returns when all are gone.
+    /// Sends SIGKILL to all given nodes, then waits until they have exited.
     ///
     /// # Errors
-    /// One stays.
+    /// Fails if a process does not exit.
     pub fn kill(&mut self, indices: &[usize]) -> Result<(), Trouble> {
         for index in indices {
             self.nodes[*index].signal(rustix::process::Signal::KILL);
@@ -272,10 +272,10 @@ impl World {
         Ok(())
     }
 
-    /// Waits until every node that is in use and runs is ready.
+    /// Waits until every active, running node is ready.
     ///
     /// # Errors
-    /// One ends, or is not ready in time.
+    /// Fails if a node exits or the wait times out.
     pub fn wait_all_ready(&mut self) -> Result<(), Trouble> {
         for index in self.in_use() {
             if self.nodes[index].runs() {
@@ -288,7 +288,7 @@ impl World {
     /// Waits until a node is ready.
     ///
     /// # Errors
-    /// It ends, or is not ready in time.
+    /// Fails if it exits or the wait times out.
     pub fn wait_ready(&mut self, index: usize) -> Result<(), Trouble> {
         let until = Instant::now() + READY_WITHIN;
         loop {
@@ -314,15 +314,16 @@ impl World {
         }
     }
 
-    /// Asks a node's admin listener.
+    /// Sends a GET request to a node's admin listener and returns the status and body.
     ///
     /// # Errors
-    /// It does not answer.
+    /// Fails if the node is unreachable.
     pub fn get(&self, index: usize, path: &str) -> Result<(u16, String), Trouble> {
         clients::get(config::admin_address(self.nodes[index].place()), path)
     }
 
-    /// The sum of a metric's series whose line contains `labels`; none while the node does not answer or has none.
+    /// Sums the series of a metric whose line contains `labels`. Returns `None` if the node is unreachable or has no
+    /// such series.
     pub fn metric(&self, index: usize, name: &str, labels: &str) -> Option<f64> {
         let (_, text) = self.get(index, "/metrics").ok()?;
         let lines = text.lines().filter(|line| line.starts_with(name) && line.contains(labels));
@@ -330,17 +331,16 @@ impl World {
         (!values.is_empty()).then(|| values.iter().sum())
     }
 
-    /// A file of the scenario's own.
+    /// Returns the path of `name` in the cluster's directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
 
-    /// Where everything lies.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// Leaves configurations, logs and records behind when the world goes; what nodes stored goes all the same.
+    /// Kills all nodes and deletes their data, but keeps configs, logs and histories when the cluster is dropped.
     pub fn keep(&mut self) {
         for node in &mut self.nodes {
             node.signal(rustix::process::Signal::KILL);
@@ -350,7 +350,7 @@ impl World {
         self.folder.disable_cleanup(true);
     }
 
-    /// A place's address, as other nodes see it.
+    /// Returns the node's IP address.
     pub fn address(&self, index: usize) -> std::net::Ipv4Addr {
         let (region, node) = self.nodes[index].place();
         Place::of_node(region, node)
@@ -367,10 +367,10 @@ impl Drop for World {
 }
 
 impl Node {
-    /// Its disk that loses power.
+    /// Returns the node's power-loss file system.
     ///
     /// # Errors
-    /// It has another.
+    /// Fails if the node has another kind of disk.
     pub fn power(&self) -> Result<&PowerFs, Trouble> {
         match self.disk() {
             Some(Disk::Power(power)) => Ok(power),
@@ -378,10 +378,10 @@ impl Node {
         }
     }
 
-    /// Its disk that is soon full.
+    /// Returns the node's small disk.
     ///
     /// # Errors
-    /// It has another.
+    /// Fails if the node has another kind of disk.
     pub fn small(&self) -> Result<&SmallDisk, Trouble> {
         match self.disk() {
             Some(Disk::Small(small)) => Ok(small),

@@ -1,4 +1,4 @@
-//! One node: a process, its folder and its disk.
+//! One node of a live cluster: its process, directory and disk.
 
 use std::fs::OpenOptions;
 use std::os::unix::process::CommandExt as _;
@@ -16,21 +16,21 @@ use crate::world::{DiskKind, Plan};
 
 const LOG_TAIL_LINES: usize = 15;
 
-/// What a node stores on.
+/// The storage behind a node's data directory.
 #[derive(Debug)]
 pub enum Disk {
-    /// A folder.
+    /// An ordinary directory.
     Plain,
-    /// A file system that loses power on command.
+    /// A file system that can simulate power loss.
     Power(PowerFs),
-    /// A small file system.
+    /// A small file system that can be filled.
     Small(SmallDisk),
 }
 
-/// A node. Dropped, its process is killed before its disk goes.
+/// A node. On drop, its process is killed before its disk is unmounted.
 #[derive(Debug)]
 pub struct Node {
-    /// As in its folder and in reports: `us-1`.
+    /// Name used for the node's directory and in reports, such as `us-1`.
     pub name: String,
     place: (u8, u8),
     folder: PathBuf,
@@ -41,7 +41,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Makes its folder, disk and configuration.
+    /// Creates the node's directory, disk and config file.
     pub(super) fn lay_out(
         name: String,
         place: (u8, u8),
@@ -60,7 +60,7 @@ impl Node {
             }
             DiskKind::Plain | DiskKind::Small(_) => Disk::Plain,
         };
-        // mkfs puts a folder of its own into what `format` wants empty.
+        // mkfs creates lost+found, but `meridian format` requires an empty directory.
         if matches!(disk, Disk::Small(_)) {
             let _ = std::fs::remove_dir(data.join("lost+found"));
         }
@@ -68,30 +68,28 @@ impl Node {
         Ok(Self { name, place, folder, child: None, last: None, clock, disk: Some(disk) })
     }
 
-    /// Its region's number, and its own within it.
+    /// Returns the region number and the node's number within the region.
     pub fn place(&self) -> (u8, u8) {
         self.place
     }
 
-    /// Its data folder, as the node sees it.
+    /// Returns the data directory as the node sees it.
     pub fn data(&self) -> PathBuf {
         self.folder.join("data")
     }
 
-    /// Its configuration.
     pub fn config(&self) -> PathBuf {
         self.folder.join("node.toml")
     }
 
-    /// What it stores on.
     pub fn disk(&self) -> Option<&Disk> {
         self.disk.as_ref()
     }
 
-    /// Its clock.
+    /// Returns the node's fake clock.
     ///
     /// # Errors
-    /// The plan asked for none.
+    /// Fails if the cluster spec did not enable fake clocks.
     pub fn clock(&self) -> Result<&Clock, Trouble> {
         self.clock.as_ref().ok_or_else(|| Trouble::tool(format!("{} has no clock of its own", self.name)))
     }
@@ -120,7 +118,7 @@ impl Node {
         let log = OpenOptions::new().create(true).append(true).open(&path).context(path.display())?;
         let same = log.try_clone().context(path.display())?;
         let mut line = self.command(binary, "serve");
-        // Its stdin ends when this process does, whatever ended it: no node is left behind.
+        // The node exits when its stdin closes, so it cannot outlive this process.
         line.arg("--until-stdin-ends").stdin(Stdio::piped()).stdout(log).stderr(same).process_group(0);
         if let Some(clock) = &self.clock {
             line.envs(clock.environment());
@@ -131,7 +129,6 @@ impl Node {
         Ok(())
     }
 
-    /// Whether its process is there.
     pub fn runs(&mut self) -> bool {
         if let Some(child) = &mut self.child
             && let Ok(Some(status)) = child.try_wait()
@@ -141,24 +138,24 @@ impl Node {
         self.child.is_some()
     }
 
-    /// How its last process ended.
+    /// Returns the exit status of the most recent process.
     pub fn last_exit(&self) -> Option<ExitStatus> {
         self.last
     }
 
-    /// Sends a signal, if it runs.
+    /// Sends a signal if the node is running.
     pub fn signal(&mut self, signal: Signal) {
         let pid = self.child.as_ref().and_then(|child| Pid::from_raw(i32::try_from(child.id()).ok()?));
         if let Some(pid) = pid {
-            // It may have ended just now; it is our child still, so the number is no other's.
+            // The process may have just exited, but it is not reaped yet, so its PID cannot have been reused.
             let _ = kill_process(pid, signal);
         }
     }
 
-    /// Waits until its process is gone.
+    /// Waits until the process has exited.
     ///
     /// # Errors
-    /// It stays.
+    /// Fails on timeout.
     pub fn wait_gone(&mut self, within: Duration) -> Result<(), Trouble> {
         let until = Instant::now() + within;
         while self.runs() {
@@ -170,30 +167,30 @@ impl Node {
         Ok(())
     }
 
-    /// Its memory in bytes, as the kernel counts it.
+    /// Returns the process's resident memory, or `None` if it is not running.
     pub fn resident_bytes(&self) -> Option<u64> {
         let text = std::fs::read_to_string(format!("/proc/{}/status", self.child.as_ref()?.id())).ok()?;
         let line = text.lines().find(|line| line.starts_with("VmRSS:"))?;
         line.split_whitespace().nth(1)?.parse::<u64>().ok().map(|kib| kib << 10)
     }
 
-    /// The end of its log.
+    /// Returns the last lines of the log.
     pub fn log_tail(&self) -> String {
         let text = self.log();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
     }
 
-    /// All of its log.
+    /// Returns the whole log.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.folder.join("log")).unwrap_or_default()
     }
 
-    /// Lets go of its disk and what it stored; for a world that is kept for its logs.
+    /// Unmounts the disk and deletes the stored data, for a cluster whose logs are kept.
     pub(super) fn discard(&mut self) {
         self.disk = None;
         for name in ["data", "data.aside", "backing"] {
-            // What cannot be removed stays: it is in a folder of temporary files.
+            // Ignore errors, because anything left is in the temporary directory.
             let _ = std::fs::remove_dir_all(self.folder.join(name));
         }
     }
@@ -202,7 +199,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if let Some(Disk::Power(power)) = &self.disk {
-            // A process that waits for a sync cannot die.
+            // Release blocked syncs first, because a process waiting in one cannot be killed.
             power.release_syncs(crate::disk::Release::Abandon);
         }
         self.signal(Signal::KILL);

@@ -1,36 +1,35 @@
-//! What a world is like before it starts.
+//! The specification from which a live cluster is started.
 
 use std::time::Duration;
 
-/// What nodes store on.
+/// The kind of storage that nodes use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskKind {
-    /// A folder.
+    /// An ordinary directory.
     Plain,
-    /// A file system that loses power on command.
+    /// A file system that can simulate power loss.
     Power,
-    /// A file system of so many MiB, for the first region's nodes; the others get folders.
+    /// A file system of this many MiB for the first region's nodes. Other nodes get ordinary directories.
     Small(u64),
 }
 
-/// A world to be.
+/// The regions, nodes and fault injection features of a cluster.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The regions' names.
+    /// Region names.
     pub regions: Vec<String>,
-    /// Nodes in each; the last number stands for all regions from there on.
+    /// Number of founders in each region. The last value also applies to all remaining regions.
     pub nodes_each: Vec<u8>,
-    /// Nodes of the first region beyond those: no founders, not formatted and not in use until a scenario takes them.
+    /// Extra nodes in the first region, which stay unformatted and inactive until a scenario adds them.
     pub spares: u8,
-    /// Half a round trip between any two regions.
+    /// One-way delay between any two regions.
     pub delay: Duration,
-    /// What nodes store on.
     pub disk: DiskKind,
     /// Whether each node has a clock that can be stepped.
     pub clocks: bool,
-    /// What is set in `[storage]` besides.
+    /// Extra settings for the `[storage]` table.
     pub storage: &'static [(&'static str, &'static str)],
-    /// For the chances of the WAN.
+    /// Seed for the WAN's loss and jitter.
     pub seed: u64,
 }
 
@@ -50,7 +49,7 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// A region of so many nodes, and another that mirrors it with one.
+    /// Returns a spec with a region of `nodes` nodes and a single-node region that mirrors it.
     pub fn quorum(nodes: u8, disk: DiskKind) -> Self {
         Self {
             regions: ["us", "eu"].map(str::to_owned).into(),
@@ -60,14 +59,13 @@ impl Plan {
         }
     }
 
-    /// Founders by region.
     pub fn nodes(&self) -> Vec<u8> {
         let last = self.nodes_each.last().copied().unwrap_or(1);
         let each = self.nodes_each.iter().copied().chain(std::iter::repeat(last));
         each.take(self.regions.len()).collect()
     }
 
-    /// Where all are, founders first, in the order of their ids.
+    /// Returns the region and node number of every node in ID order, founders first.
     pub(super) fn places(&self) -> Vec<(u8, u8)> {
         let nodes = self.nodes();
         let founders =
@@ -76,7 +74,7 @@ impl Plan {
         founders.chain((1..=self.spares).map(|spare| (1, first + spare))).collect()
     }
 
-    /// How many places each region has, spares with them.
+    /// Returns the number of nodes in each region, including spares.
     pub(super) fn room(&self) -> Vec<u8> {
         let mut nodes = self.nodes();
         if let Some(first) = nodes.first_mut() {

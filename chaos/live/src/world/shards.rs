@@ -1,4 +1,4 @@
-//! Who leads what, as each node of a region says itself.
+//! Queries each node of a region for its view of shard leadership.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,18 +13,18 @@ use crate::world::World;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// What a node logs when it begins to decide over its region's shards.
+/// Message that a node logs when it becomes the placement driver.
 const DRIVES: &str = "is now the region's placement driver";
 
-/// The home shards of a region, as its nodes know them.
+/// The state of a region's home shards, as reported by each node.
 #[derive(Clone, Debug, Default)]
 pub struct Leading {
-    /// What each node says, by its index; nothing of those that do not answer.
+    /// The shards that each node reports, by node index. Unreachable nodes are absent.
     pub said: BTreeMap<usize, Vec<Shard>>,
 }
 
 impl Leading {
-    /// By shard: the latest epoch, and the node that says that it leads in it.
+    /// Returns, for each shard, the latest epoch with a self-reported leader and that leader's index.
     pub fn leaders(&self) -> BTreeMap<u32, (u32, usize)> {
         let mut leaders: BTreeMap<u32, (u32, usize)> = BTreeMap::new();
         for (index, shards) in &self.said {
@@ -36,7 +36,7 @@ impl Leading {
         leaders
     }
 
-    /// The latest epoch of each shard that anybody knows of.
+    /// Returns the latest epoch that any node reports for each shard.
     pub fn epochs(&self) -> BTreeMap<u32, u32> {
         let mut epochs = BTreeMap::new();
         for shard in self.said.values().flatten() {
@@ -46,7 +46,7 @@ impl Leading {
         epochs
     }
 
-    /// The node that leads the most shards.
+    /// Returns the node that leads the most shards.
     pub fn most(&self) -> Option<usize> {
         let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
         for (_, index) in self.leaders().into_values() {
@@ -55,14 +55,15 @@ impl Leading {
         counts.into_iter().max_by_key(|(_, count)| *count).map(|(index, _)| index)
     }
 
-    /// Shards that this node says that it leads, and in which epoch.
+    /// Returns the shards that the node claims to lead, with their epochs.
     pub fn led_by(&self, index: usize) -> BTreeMap<u32, u32> {
         let shards = self.said.get(&index).into_iter().flatten();
         let led = shards.filter(|shard| shard.role() == Role::Leader);
         led.map(|shard| (shard.number, shard.epoch)).collect()
     }
 
-    /// What keeps the region from being well: each shard with one leader, known and followed by all other members.
+    /// Returns why the region is unhealthy, or `None` if each shard has one leader that all other members know and
+    /// follow.
     fn lacks(&self, nodes: &[usize]) -> Option<String> {
         if let Some(silent) = nodes.iter().find(|index| !self.said.contains_key(index)) {
             return Some(format!("node {} does not answer", silent + 1));
@@ -104,10 +105,10 @@ impl Leading {
 }
 
 impl World {
-    /// Asks all nodes of a region about its own shards, at once.
+    /// Queries all nodes of a region concurrently for its home shards.
     ///
     /// # Errors
-    /// The world has ended.
+    /// Fails if the cluster has shut down.
     pub fn leading(&self, region: u8) -> Result<Leading, Trouble> {
         let nodes: Vec<(usize, String)> =
             self.nodes_of(region).into_iter().map(|index| (index, self.endpoint(index))).collect();
@@ -120,7 +121,7 @@ impl World {
         })?;
         let said: Vec<(usize, Vec<Shard>)> = said.into_iter().flatten().collect();
         let own = |shard: &Shard| shard.origin.filter(|origin| origin.region == u32::from(region));
-        // Those of past incarnations are copies.
+        // Ignore the shards of past incarnations, which are now mirrors.
         let latest =
             said.iter().flat_map(|(_, shards)| shards).filter_map(own).map(|own| own.incarnation).max();
         let said = said.into_iter().map(|(index, mut shards)| {
@@ -130,10 +131,10 @@ impl World {
         Ok(Leading { said: said.collect() })
     }
 
-    /// Waits until all nodes of a region agree on who leads each of its shards, and follow.
+    /// Waits until all nodes of a region agree on each shard's leader and follow it.
     ///
     /// # Errors
-    /// They do not in time.
+    /// Fails on timeout.
     pub fn wait_well(&self, region: u8, within: Duration) -> Result<Leading, Trouble> {
         let (nodes, until) = (self.nodes_of(region), Instant::now() + within);
         loop {
@@ -146,10 +147,10 @@ impl World {
         }
     }
 
-    /// The node that was the last to say that it decides over its region's shards.
+    /// Returns the node that most recently logged becoming the placement driver.
     ///
     /// # Errors
-    /// Nobody did.
+    /// Fails if no node has logged it.
     pub fn driver(&self, region: u8) -> Result<usize, Trouble> {
         let said = self.nodes_of(region).into_iter().filter_map(|index| {
             let log = self.node(index).log();

@@ -1,4 +1,4 @@
-//! The disks as programs see them: mounted, written, robbed of power, filled.
+//! Tests the power-loss file system and the small disk through real mounts.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -12,7 +12,8 @@ use meridian_chaos_live::{Alone, or_skip, say};
 const O_DIRECT: i32 = 0o40000;
 const O_DSYNC: i32 = 0o10000;
 
-/// In the order in which they are dropped last to first: the mount goes before its folder.
+/// Mounts a power-loss file system. Destructured bindings drop in reverse order, so it is unmounted before its
+/// directory is removed.
 fn mounted(test: &str) -> Option<(Alone, tempfile::TempDir, PowerFs)> {
     let alone = or_skip(test, Alone::wait())?;
     let folder = tempfile::tempdir().unwrap();
@@ -51,7 +52,7 @@ fn power_loss_leaves_what_was_synced() {
     assert_eq!(fs::read(&path).unwrap(), b"synced");
     assert_eq!(disk.unsynced_bytes(""), 0);
 
-    // What is written through needs no sync.
+    // O_DSYNC writes are durable without an explicit sync.
     let mut through = OpenOptions::new().append(true).custom_flags(O_DSYNC).open(&path).unwrap();
     through.write_all(b" at once").unwrap();
     drop(through);

@@ -1,4 +1,4 @@
-//! The network measured from inside: what a world asks of its WAN and its cuts is what its processes get.
+//! Tests from inside the namespaces that the WAN profiles and firewall rules take effect.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
@@ -17,7 +17,7 @@ fn address(place: Place, region: u8) -> SocketAddrV4 {
     SocketAddrV4::new(place.address(region), PORT)
 }
 
-/// Answers every datagram until it is silent for a while.
+/// Echoes UDP datagrams until none arrives for 1.5 s.
 fn echo(place: Place, region: u8) -> std::thread::JoinHandle<()> {
     let socket = enter(place, || Ok(UdpSocket::bind(address(place, region))?)).unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(1500))).unwrap();
@@ -29,7 +29,7 @@ fn echo(place: Place, region: u8) -> std::thread::JoinHandle<()> {
     })
 }
 
-/// Sends so many datagrams, a millisecond apart, and gives the round trips of those that came back.
+/// Sends `count` datagrams 1 ms apart and returns the round-trip times of those that came back.
 fn round_trips(from: Place, to: SocketAddrV4, count: u32) -> Vec<Duration> {
     let socket = enter(from, || Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?)).unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(600))).unwrap();
@@ -59,7 +59,7 @@ fn median(mut times: Vec<Duration>) -> Duration {
     times.get(times.len() / 2).copied().unwrap_or_default()
 }
 
-/// How many bits a second get through TCP.
+/// Measures TCP throughput in bits per second.
 fn throughput(from: Place, to: Place, region: u8, within: Duration) -> f64 {
     let listener = enter(to, || Ok(TcpListener::bind(address(to, region))?)).unwrap();
     let receives = std::thread::spawn(move || {
@@ -151,7 +151,7 @@ fn a_cut_has_one_direction_and_heals() {
 
     let _listener = enter(B, || Ok(TcpListener::bind(address(B, 2))?)).unwrap();
     let mut open = enter(A, || Ok(TcpStream::connect(address(B, 2))?)).unwrap();
-    // The last packet of the handshake is still under way.
+    // Wait for the last handshake packet to arrive.
     std::thread::sleep(Duration::from_millis(100));
     cuts.cut(Place::of_node(1, 1), B, Cut::Reset).unwrap();
     let begun = Instant::now();
@@ -164,7 +164,7 @@ fn a_cut_has_one_direction_and_heals() {
     cuts.heal_all().unwrap();
     assert!(enter(A, || Ok(TcpStream::connect(address(B, 2))?)).is_ok());
 
-    // A WAN that is down: nothing passes in either direction, and it comes back.
+    // A WAN outage blocks both directions and can be healed.
     relay.change_all(|profile| profile.up = false);
     assert!(!one(A, 1, B, 2) && !one(B, 2, A, 1));
     relay.change_all(|profile| profile.up = true);

@@ -1,4 +1,4 @@
-//! A short choice of the scenarios, in every test run; and the proof that the checks bite.
+//! Runs short versions of selected scenarios, and verifies that the checks detect real data loss.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use meridian_chaos_live::{or_skip, say};
 use rand::RngExt as _;
 
 fn holds(name: &str) {
-    let scenario = all().into_iter().find(|scenario| scenario.name == name).expect("it is in the catalogue");
+    let scenario = all().into_iter().find(|scenario| scenario.name == name).expect("the scenario is in the catalogue");
     let seed = std::env::var("MERIDIAN_SEED").ok().and_then(|text| text.parse().ok());
     let seed = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
     say(&format!("{name}: MERIDIAN_SEED={seed}"));
@@ -72,8 +72,7 @@ fn a_kill_before_a_sync() {
     holds("37-kill-before-sync");
 }
 
-/// A disk that says yes and does nothing loses acknowledged events, whatever the product does. A harness that calls this
-/// good would call anything good.
+/// A disk that ignores syncs loses acknowledged events whatever Meridian does, so the harness must report a failure.
 #[test]
 fn a_disk_that_lies_is_found_out() {
     let plan = Plan { disk: DiskKind::Power, ..Plan::default() };

@@ -1,4 +1,4 @@
-//! A world comes up on every kind of disk.
+//! Tests that a cluster starts on the power-loss file system.
 
 use meridian_chaos_live::world::{DiskKind, Plan, World};
 use meridian_chaos_live::{or_skip, say};

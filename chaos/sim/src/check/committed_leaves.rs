@@ -1,14 +1,14 @@
-//! Law 4: what another region, or a consumer, is shown is committed in its origin.
+//! Checks invariant 4: mirrors and consumers see only frames that are committed in their origin.
 
 use meridian_storage::Frame;
 use meridian_types::NodeId;
 
 use super::truth::Truth;
 
-/// These frames leave a node.
+/// Checks frames that `node` sends to a mirror or consumer.
 pub fn leave(truth: &Truth, node: NodeId, to: &str, frames: &[Frame]) -> Result<(), String> {
     for frame in frames {
-        // Of frames that were dropped a checkpoint leaves, which has the chain of the last.
+        // Deleted frames are sent as a checkpoint, which carries the chain hash of the last one.
         let (shard, seq) = (frame.header.shard_id(), frame.header.last_seq());
         match truth.chain(shard, seq) {
             Some(chain) if chain == frame.header.chain => {}

@@ -1,12 +1,12 @@
-//! Law 6, as far as the cores know it: a consumer that reads from its cursor, at whatever node of whatever region, is
-//! given each lane's events in order, without a gap and each once.
+//! Checks invariant 6, as far as the cores handle cursors: a consumer that reads from its cursor, on any node of any
+//! region, receives each lane's events once, in order and without gaps.
 
 use std::collections::BTreeMap;
 
 use meridian_storage::Frame;
 use meridian_types::{Lane, Offset};
 
-/// How far each consumer is.
+/// Tracks each consumer's position in each lane.
 #[derive(Debug, Default)]
 pub struct Cursors {
     at: BTreeMap<(usize, Lane), Offset>,
@@ -18,12 +18,12 @@ impl Cursors {
         self.at.get(&(consumer, lane)).copied().unwrap_or_default()
     }
 
-    /// A node has said that it has no events before `next`.
+    /// Advances a consumer after a node reported that it has no events before `next`.
     pub fn told_of_gap(&mut self, consumer: usize, lane: Lane, next: Offset) {
         self.at.insert((consumer, lane), next);
     }
 
-    /// What a node gave for the cursor.
+    /// Checks the frames that a node returned for a consumer's cursor, and advances the cursor.
     pub fn given(
         &mut self,
         consumer: usize,
@@ -34,7 +34,7 @@ impl Cursors {
         let next = self.at.entry((consumer, lane)).or_default();
         for frame in frames {
             let header = &frame.header;
-            // Consumers stop between batches; a gap may end within one, where another node has lost it.
+            // Consumers stop at batch boundaries, but a gap reported by another node may end inside a batch.
             if header.lane() != lane || !(header.base_offset..header.next_offset()).contains(&*next) {
                 return Err(format!(
                     "consumer {consumer} asked {lane} from {next}, and was given {} of {}",

@@ -1,5 +1,7 @@
-//! Damage costs no more than it must, and nobody relies on what it has cost (faults 4 and 6): what is applied stays, a log
-//! whose end may be lost says so, and goes on saying so over restarts until it has every committed frame that it had.
+//! Checks recovery from disk damage (faults 4 and 6).
+//!
+//! Applied frames survive. A log that may have lost its tail reports that it is in doubt, across restarts, until it
+//! again has every committed frame that it had before.
 
 use meridian_storage::Frame;
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
@@ -7,20 +9,20 @@ use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 use super::stored::StoredLog;
 use super::truth::Truth;
 
-/// What a process has recovered of a shard.
+/// The state of a shard as a process recovered it.
 #[derive(Clone, Copy, Debug)]
 pub struct Found<'a> {
     pub view: &'a [Frame],
     pub promised: LeaderEpoch,
-    /// From where on it says that its log is in doubt.
+    /// First seq from which the replica reports its log as in doubt.
     pub unsure: Option<Seq>,
-    /// It says that it does not know what it has promised.
+    /// Whether the replica reports that it has lost its promise.
     pub awaits: bool,
     pub applied: Seq,
 }
 
-/// A process starts on a disk in which bits have flipped. What it is sure of is what was synced; where it is sure of all,
-/// that is all that was.
+/// Checks a shard recovered from a disk with flipped bits. The part of the log that is not in doubt must match what was
+/// synced. If nothing is in doubt, the whole log must match.
 pub fn recovered(
     node: NodeId,
     shard: ShardId,
@@ -60,7 +62,7 @@ pub fn recovered(
     wrong("what it is sure of is not what was synced")
 }
 
-/// That the doubt of an origin's replica is over is synced: it has all that was committed and that it had.
+/// Checks an origin replica when the end of its doubt is synced: it must have every committed frame that it had before.
 pub fn ends(node: NodeId, shard: ShardId, log: &StoredLog, truth: &Truth) -> Result<(), String> {
     for (committed, seq) in truth.log(shard).iter().zip(1..) {
         let (seq, chain) = (Seq(seq), committed.header.chain);

@@ -1,5 +1,5 @@
-//! Law 1: what is committed, and so what is acknowledged, is on stable storage at a majority of its shard's replicas
-//! before anybody hears of it, and every later leader has it.
+//! Checks invariant 1: a frame is on stable storage at a majority of its shard's replicas before it is committed or
+//! acknowledged, and every later leader has it.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,16 @@ use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 use super::stored::StoredLog;
 use super::truth::Truth;
 
-/// What was acknowledged.
+/// Tracks acknowledged publishes.
 #[derive(Debug, Default)]
 pub struct DurableAck {
-    /// The highest seq, by shard.
+    /// Highest acknowledged seq of each shard.
     highest: BTreeMap<ShardId, Seq>,
     pub acks: u64,
 }
 
 impl DurableAck {
-    /// Whether the frame with this chain, and so all before it, is synced at a majority of the set.
+    /// Checks that the frame with this chain hash, and therefore every earlier frame, is synced at a majority of `set`.
     pub fn at_majority<'a>(
         what: &str,
         shard: ShardId,
@@ -43,8 +43,8 @@ impl DurableAck {
         ))
     }
 
-    /// A leader counts the frame with this chain, and all before it, as flushed at a node (fault 32). One that has promised
-    /// a later epoch since may have truncated it.
+    /// Checks that a frame which the leader counts as flushed at `node` is on that node's disk (fault 32). A node that
+    /// has since promised a later epoch may have truncated it.
     pub fn counted(
         leader: NodeId,
         (shard, epoch): (ShardId, LeaderEpoch),
@@ -62,8 +62,8 @@ impl DurableAck {
         ))
     }
 
-    /// A leader counts what is flushed at a majority only once a frame of its own epoch is: of earlier epochs alone a later
-    /// leader may lack what was counted (Ongaro and Ousterhout 2014, figure 8).
+    /// Checks that a leader commits only up to a frame of its own epoch. A later leader may lack frames of earlier
+    /// epochs even if a majority flushed them (Ongaro and Ousterhout 2014, figure 8).
     pub fn counts(node: NodeId, epoch: LeaderEpoch, last: &Frame) -> Result<(), String> {
         let header = &last.header;
         if header.log_epoch == epoch.in_origin() {
@@ -77,11 +77,12 @@ impl DurableAck {
         ))
     }
 
-    /// A leader appends where an earlier leader has committed: it lacks what it must have.
+    /// Checks that a leader does not append at a seq that an earlier leader committed, which would mean that it lacks
+    /// committed frames.
     pub fn appended(truth: &Truth, node: NodeId, frame: &Frame) -> Result<(), String> {
         let header = &frame.header;
         let shard = header.shard_id();
-        // A deposed leader that nobody has told may still write; nothing of it will be committed.
+        // A deposed leader may keep appending until it finds out. None of those frames will commit.
         let committed_in = truth.committed_in(shard, header.seq);
         if committed_in.is_none_or(|epoch| epoch.in_origin() >= header.log_epoch) {
             return Ok(());
@@ -94,7 +95,7 @@ impl DurableAck {
         ))
     }
 
-    /// A publish is acknowledged.
+    /// Checks that an acknowledgement matches the committed frame and the published batch.
     pub fn acked(&mut self, truth: &Truth, shard: ShardId, ack: &Ack, batch: &Bytes) -> Result<(), String> {
         self.acks += 1;
         let highest = self.highest.entry(shard).or_default();
@@ -114,7 +115,7 @@ impl DurableAck {
         Ok(())
     }
 
-    /// The highest acknowledged frame.
+    /// Returns the highest acknowledged seq of `shard`.
     pub fn highest(&self, shard: ShardId) -> Seq {
         self.highest.get(&shard).copied().unwrap_or_default()
     }

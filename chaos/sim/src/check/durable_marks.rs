@@ -1,22 +1,22 @@
-//! What a source shows as durable in another region is the word of that region's newest leadership of the copy, and does not
-//! go back within it (docs/internals/mirroring.md).
+//! Checks the durable mark that a source reports for another region. The mark must come from the mirror's newest
+//! leadership and must not decrease within that leadership (docs/internals/mirroring.md).
 
 use std::collections::BTreeMap;
 
 use meridian_mirror::DurableMark;
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
-/// Who has said what to whom: by source process, shard and region.
+/// Identifies a mark by source node, process, shard and mirror region.
 type To = (NodeId, u64, ShardId, usize);
 
-/// The newest word that each source process was given.
+/// Tracks the newest durable mark that each source process has received.
 #[derive(Debug, Default)]
 pub struct DurableMarks {
     newest: BTreeMap<To, ((u32, LeaderEpoch), Seq)>,
 }
 
 impl DurableMarks {
-    /// A source was given `mark`, and shows `shown`.
+    /// Records that a source received `mark`, and checks that `reported` is the newest mark so far.
     pub fn told(&mut self, to: To, mark: DurableMark, shown: DurableMark) -> Result<(), String> {
         let newest = self.newest.entry(to).or_default();
         *newest = (*newest).max((mark.hosting, mark.seq));

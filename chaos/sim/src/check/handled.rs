@@ -1,26 +1,26 @@
-//! Law 9, of how far a group or a queue is: no event is lost to it, its cursor is never ahead of what was handled, and what it has acknowledged
-//! stays so.
+//! Checks invariant 9 for the progress of a group or queue: no event is skipped, the cursor never passes an unhandled
+//! event, and acknowledged commits are never lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_coordination::queue::jobs::Place;
 use meridian_types::{Cursor, Lane, Offset};
 
-/// See the module.
+/// Tracks handled events and acknowledged commits.
 #[derive(Debug, Default)]
 pub struct Handled {
     events: BTreeSet<Place>,
-    /// The highest positions whose commits were answered.
+    /// Highest acknowledged commit of each lane.
     acknowledged: BTreeMap<Lane, Offset>,
 }
 
 impl Handled {
-    /// Somebody is through with an event.
+    /// Records that a member or worker has handled an event.
     pub fn add(&mut self, place: Place) {
         self.events.insert(place);
     }
 
-    /// Whether all before a cursor was handled, or is excused.
+    /// Checks that every event before `cursor` was handled or is exempt.
     pub fn all_before(&self, cursor: &Cursor, is_excused: impl Fn(Place) -> bool) -> Result<(), String> {
         let mut before = cursor
             .lanes()
@@ -31,7 +31,7 @@ impl Handled {
         }
     }
 
-    /// A member is told that this is committed.
+    /// Records that a commit of `cursor` was acknowledged to a member.
     pub fn acknowledged(&mut self, cursor: &Cursor) {
         for (lane, next) in cursor.lanes() {
             let known = self.acknowledged.entry(lane).or_default();
@@ -39,7 +39,7 @@ impl Handled {
         }
     }
 
-    /// The log has this cursor of the group.
+    /// Checks the group's cursor as stored in the log.
     pub fn kept(&self, cursor: &Cursor) -> Result<(), String> {
         self.all_before(cursor, |_| false).map_err(|what| format!("{what}, which is committed"))?;
         let is_behind = |(lane, next): &(&Lane, &Offset)| cursor.next(lane.origin, lane.partition) < **next;

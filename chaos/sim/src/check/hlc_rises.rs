@@ -1,18 +1,18 @@
-//! Law 7: hlc rises within a shard, over leader changes too.
+//! Checks invariant 7: the HLC increases within a shard, including across leader changes.
 
 use std::collections::BTreeMap;
 
 use meridian_storage::Frame;
 use meridian_types::{Hlc, ShardId};
 
-/// The hlc of each shard's last committed frame.
+/// Tracks the HLC of each shard's last committed frame.
 #[derive(Debug, Default)]
 pub struct HlcRises {
     last: BTreeMap<ShardId, Hlc>,
 }
 
 impl HlcRises {
-    /// A leader appends `frame` after `before`.
+    /// Checks a frame that a leader appends after `previous`.
     pub fn appended(before: Option<&Frame>, frame: &Frame) -> Result<(), String> {
         let (header, last) = (&frame.header, before.map_or(Hlc::ZERO, |frame| frame.header.hlc));
         if header.hlc > last {
@@ -26,7 +26,7 @@ impl HlcRises {
         ))
     }
 
-    /// The next frame is committed.
+    /// Checks and records the next committed frame.
     pub fn committed(&mut self, frame: &Frame) -> Result<(), String> {
         let header = &frame.header;
         let last = self.last.entry(header.shard_id()).or_default();

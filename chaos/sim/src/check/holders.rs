@@ -1,5 +1,5 @@
-//! Law 9, of who has what: an event is leased to one worker at a time, and so is a key where that is asked for; a partition is committed by the
-//! member alone that was given it last.
+//! Checks invariant 9 for ownership. An event is leased to one worker at a time, as is a key in a key-ordered queue.
+//! Only a partition's latest owner commits it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,18 +7,18 @@ use std::sync::Arc;
 use meridian_coordination::queue::jobs::Place;
 use meridian_types::Partition;
 
-/// What a worker was told. Times in milliseconds.
+/// A lease as granted to a worker. Times are in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Lease {
     pub place: Place,
     pub number: u64,
-    /// Where one event of a key is handled at a time.
+    /// The event's key, if the queue is ordered by key.
     pub key: Option<u64>,
     pub from: u64,
     pub until: u64,
 }
 
-/// See the module.
+/// Tracks active leases and partition owners.
 #[derive(Debug, Default)]
 pub struct Holders {
     leases: BTreeMap<Place, Lease>,
@@ -26,7 +26,7 @@ pub struct Holders {
 }
 
 impl Holders {
-    /// A worker is told that it has an event.
+    /// Records a granted lease and checks that it overlaps no other.
     pub fn leased(&mut self, new: Lease) -> Result<(), String> {
         let is_in_the_way = |old: &&Lease| {
             old.until > new.from && (old.place == new.place || old.key.is_some() && old.key == new.key)
@@ -38,24 +38,25 @@ impl Holders {
         Ok(())
     }
 
-    /// A worker is told that its lease lasts longer.
+    /// Records an acknowledged lease extension.
     pub fn extended(&mut self, place: Place, number: u64, until: u64) {
         if let Some(lease) = self.leases.get_mut(&place).filter(|lease| lease.number == number) {
             lease.until = until;
         }
     }
 
-    /// A worker has said that it is through with an event.
+    /// Removes a lease that its worker has settled.
     pub fn ended(&mut self, place: Place, number: u64) {
         self.leases.retain(|leased, lease| (*leased, lease.number) != (place, number));
     }
 
-    /// Another node goes on, by a clock that was set ahead at that time: of leases from before it cannot know how long they last.
+    /// Forgets leases granted up to `jump_time`, when the clock jumped forward. A new coordinator cannot know how long
+    /// they last.
     pub fn clock_was_set_ahead(&mut self, at: u64) {
         self.leases.retain(|_, lease| lease.from > at);
     }
 
-    /// A member is told that it has a partition.
+    /// Records a partition assignment and checks that its epoch supersedes the previous owner's.
     pub fn assigned(&mut self, member: &Arc<str>, partition: Partition, epoch: u64) -> Result<(), String> {
         match self.owners.insert(partition, (epoch, member.clone())) {
             Some((before, by)) if before > epoch || before == epoch && by != *member => Err(format!(
@@ -65,7 +66,7 @@ impl Holders {
         }
     }
 
-    /// A coordinator lets a member's commit count.
+    /// Checks that an accepted commit comes from the partition's current owner.
     pub fn committed(&self, member: &Arc<str>, partition: Partition, epoch: u64) -> Result<(), String> {
         match self.owners.get(&partition) {
             Some(owner) if *owner == (epoch, member.clone()) => Ok(()),

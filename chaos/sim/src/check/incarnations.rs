@@ -1,5 +1,5 @@
-//! Fault 22: what anybody who is left had applied of an incarnation that is over stays, and what the next incarnation was told
-//! of is not stored a second time.
+//! Checks region restores (fault 22). Frames that any surviving node applied in a past incarnation are not lost, and
+//! batches reported to the next incarnation are not stored again.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use meridian_types::{Partition, ProducerEpoch, ProducerId, RegionId, Seq, ShardI
 
 use super::truth::Truth;
 
-/// Once all is well: a survivor had applied `kept`, and everybody has the shard up to `end`.
+/// Checks, after recovery, that the shard's final `end` covers everything that a survivor had applied.
 pub fn survives(shard: ShardId, kept: Seq, end: Seq) -> Result<(), String> {
     if end >= kept {
         return Ok(());
@@ -17,10 +17,11 @@ pub fn survives(shard: ShardId, kept: Seq, end: Seq) -> Result<(), String> {
     Err(format!("shard {shard} ends at {end} in every region, and a survivor had applied it up to {kept}"))
 }
 
-/// A batch of an idempotent producer.
+/// Identifies a batch of an idempotent producer.
 type Batch = (RegionId, Partition, ProducerId, ProducerEpoch, i32);
 
-/// Of each shard, by rising incarnations: how far it goes, and how far whoever answered had it when its incarnation ended.
+/// Checks that no batch is stored in two incarnations. `logs` lists, in incarnation order, each shard, its end, and the
+/// seq that reachable nodes reported when its incarnation ended.
 pub fn no_twin(truth: &Truth, logs: &[(ShardId, Seq, Seq)]) -> Result<(), String> {
     let mut seen: BTreeMap<Batch, (ShardId, Seq)> = BTreeMap::new();
     for (shard, end, told) in logs {
@@ -48,8 +49,8 @@ pub fn no_twin(truth: &Truth, logs: &[(ShardId, Seq, Seq)]) -> Result<(), String
     Ok(())
 }
 
-/// A producer is told that what it sends does not follow what is known of it, and begins anew. Where the batch is among what the
-/// incarnation was told of, it is known.
+/// Checks a producer that restarts its sequence after being rejected as unknown. Its batch must not be among the frames
+/// reported to the new incarnation, or resending it would create a duplicate.
 pub fn unknown(truth: &Truth, shard: ShardId, told: Seq, producer: Producer) -> Result<(), String> {
     let log = truth.log(shard).iter().take(usize::try_from(told.0).unwrap_or(usize::MAX));
     for frame in log.filter(|frame| frame.header.kind == FrameKind::Events) {

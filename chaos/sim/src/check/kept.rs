@@ -1,5 +1,5 @@
-//! What is kept stays: no copy lacks an event that the retention of every region still keeps. What was dropped is no loss, and what stands for it
-//! tells the truth.
+//! Checks retention: no replica lacks an event that every region still retains, and checkpoints describe deleted frames
+//! correctly.
 
 use std::collections::BTreeMap;
 
@@ -18,16 +18,17 @@ struct Batch {
     came: Timestamp,
 }
 
-/// What may be gone of each lane.
+/// Tracks which events of each lane may have been deleted.
 #[derive(Debug, Default)]
 pub struct Kept {
     lanes: BTreeMap<Lane, Vec<Batch>>,
-    /// Some region lets go what is before: whoever has copied from there since may lack it too.
+    /// Highest retention start of each lane in any region. Earlier events may be missing anywhere, because a replica
+    /// may have copied from that region since.
     from: BTreeMap<Lane, Offset>,
 }
 
 impl Kept {
-    /// The next frame is committed.
+    /// Records the next committed frame.
     pub fn committed(&mut self, frame: &Frame) {
         let header = &frame.header;
         if header.kind == FrameKind::Events {
@@ -40,7 +41,8 @@ impl Kept {
         }
     }
 
-    /// A node that has a lane up to `end` looks what is kept of it, at `now` by its clock.
+    /// Computes what a node may delete when it applies retention to a lane that ends at `end`. `now` is the node's
+    /// clock.
     pub fn looked_at(&mut self, lane: Lane, keeping: &Keeping, end: Offset, now: Timestamp) {
         let (mut start, mut newer) = (end, 0);
         let batches = self.lanes.get(&lane).map(Vec::as_slice).unwrap_or_default();
@@ -58,17 +60,17 @@ impl Kept {
         *from = start.max(*from);
     }
 
-    /// From here on all copies have a lane's events.
+    /// Returns the offset from which every replica must have the lane's events.
     pub fn from(&self, lane: Lane) -> Offset {
         self.from.get(&lane).copied().unwrap_or_default()
     }
 
-    /// The lanes that have events, and where they end.
+    /// Returns each non-empty lane with its end offset.
     pub fn lanes(&self) -> impl Iterator<Item = (Lane, Offset)> {
         self.lanes.iter().filter_map(|(lane, batches)| Some((*lane, batches.last()?.next)))
     }
 
-    /// Somebody does not have a lane's events from `first` up to `next`.
+    /// Checks that retention allows `holder` to lack the events in `first..next`.
     pub fn lacks(&self, who: &str, lane: Lane, first: Offset, next: Offset) -> Result<(), String> {
         let from = self.from(lane);
         if next <= from {
@@ -77,7 +79,7 @@ impl Kept {
         Err(format!("{who} has no offsets {first} to {next} of {lane}, which is kept from {from} on"))
     }
 
-    /// A node holds a checkpoint in the place of frames that were dropped.
+    /// Checks a checkpoint that replaces deleted frames against the committed log.
     pub fn stands_for(&self, truth: &Truth, node: &str, shard: ShardId, run: &Dropped) -> Result<(), String> {
         let what =
             format!("{node} has a checkpoint for frames {} to {} of shard {shard}", run.first(), run.last());

@@ -1,5 +1,7 @@
-//! The rows that logs keep, as those of consumer groups: each copy has of each key what its log said last, up to where it is. One that went on
-//! behind dropped frames may lack a row for a while, if a later frame writes it anew.
+//! Checks the key-value rows stored in logs, such as those of consumer groups.
+//!
+//! Each replica has the latest value of each key up to its applied seq. A replica that skipped deleted frames may
+//! temporarily lack a row that a later frame rewrites.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +9,14 @@ use bytes::Bytes;
 use meridian_storage::{Frame, FrameKind, KeptRow};
 use meridian_types::{Seq, ShardId};
 
-/// What was written under each key, in its order.
+/// Tracks the values written under each key, in log order.
 #[derive(Debug, Default)]
 pub struct KeptRows {
     written: BTreeMap<ShardId, BTreeMap<Bytes, Vec<(Seq, Bytes)>>>,
 }
 
 impl KeptRows {
-    /// The next frame is committed.
+    /// Records the rows of the next committed frame.
     pub fn committed(&mut self, frame: &Frame) {
         let (shard, seq) = (frame.header.shard_id(), frame.header.seq);
         for KeptRow { key, value } in rows_of(frame) {
@@ -22,7 +24,8 @@ impl KeptRows {
         }
     }
 
-    /// Somebody has these rows, and the log up to `through`. `has_dropped`: not all of its frames.
+    /// Checks the rows of a replica that has applied its log up to `through`. `has_dropped` means that it lacks some
+    /// deleted frames.
     pub fn has(
         &self,
         who: &str,
@@ -51,7 +54,7 @@ impl KeptRows {
     }
 }
 
-/// What frames say, as an index has it that is made of them anew.
+/// Returns the rows that an index rebuilt from `log` would contain.
 pub fn said_by(log: &[Frame]) -> Vec<KeptRow> {
     let last: BTreeMap<Bytes, Bytes> = log.iter().flat_map(rows_of).map(|row| (row.key, row.value)).collect();
     last.into_iter().map(|(key, value)| KeptRow { key, value }).collect()

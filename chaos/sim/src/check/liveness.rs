@@ -1,6 +1,6 @@
-//! Once all is healed everything gets well: each shard is led, publishing works, replicas and copies are equal.
+//! Checks liveness: once faults stop, every shard has a leader, publishing works, and replicas and mirrors converge.
 
-/// What is still not well, if anything, when the time is up.
+/// Fails if any problems remain at the recovery deadline. `waited` is in µs.
 pub fn well(missing: &[String], waited: u64) -> Result<(), String> {
     if missing.is_empty() {
         return Ok(());

@@ -7,8 +7,8 @@
 use meridian_shard::Marks;
 use meridian_types::{NodeId, Seq, ShardId};
 
-/// After a step that began with `before`. `stored`: how far the node's disk has really synced the log; `indexed`: the
-/// index's applied mark.
+/// Checks a replica's marks across one step. `stored` is how far the disk has actually synced the log, and `indexed` is
+/// the index's applied mark.
 pub fn stepped(
     node: NodeId,
     shard: ShardId,

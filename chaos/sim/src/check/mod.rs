@@ -1,6 +1,7 @@
-//! The laws, one file each, and what all of them rest on: the truth, what is committed in each origin.
+//! The invariant checkers, one per file, and the reference log of committed frames that they compare against.
 //!
-//! Each is told what happened as it happens, and answers with what is wrong. The first breach ends the history.
+//! Each checker observes events as they happen and returns an error for a violation. The first violation ends the
+//! history.
 
 pub(crate) mod committed_leaves;
 pub(crate) mod cursors;
@@ -26,52 +27,52 @@ pub(crate) mod truth;
 
 use std::fmt;
 
-/// Which law.
+/// An invariant that the simulation checks. Numbers refer to docs/internals/invariants.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Law {
-    /// Law 1.
+    /// Invariant 1: acknowledged frames are on stable storage at a majority of replicas.
     DurableAck,
-    /// Law 2.
+    /// Invariant 2: each epoch of a shard has a single writer.
     OneWriter,
-    /// Law 3.
+    /// Invariant 3: replicas agree on every offset that both have committed.
     SameBytes,
-    /// Law 4.
+    /// Invariant 4: mirrors and consumers see only committed frames.
     OnlyCommittedLeaves,
-    /// Law 5.
+    /// Invariant 5: the committed log has no gaps and no duplicate batches.
     NoHoleNoTwin,
-    /// Law 6, as far as the cores know cursors.
+    /// Invariant 6, as far as the cores handle cursors: consumers receive each event once and in order.
     NoCursorAhead,
-    /// Law 7.
+    /// Invariant 7: the HLC increases within a shard.
     HlcRises,
-    /// Law 9: an event, a key or a partition is with one worker or member at a time.
+    /// Invariant 9: an event, key or partition belongs to one worker or member at a time.
     OneHolder,
-    /// Law 9: a group or queue passes over no event.
+    /// Invariant 9: a group or queue skips no event.
     NoEventLost,
-    /// Law 9: a group's cursor is behind nothing that was not handled, and before nothing that was acknowledged.
+    /// Invariant 9: a group's cursor never passes an unhandled event and never falls behind an acknowledged commit.
     CommittedWasHandled,
-    /// Law 9: what is done comes no more, and what dies is in the dead letters once.
+    /// Invariant 9: a completed event is not redelivered, and a failed event is dead-lettered once.
     SettledOnce,
     /// A read misses nothing that was acknowledged before it.
     LinearizableReads,
-    /// What is recovered is what was stored last.
+    /// A recovered log matches the last state written to disk.
     StoredLast,
-    /// The order of a replica's marks.
+    /// A replica's marks keep their required order.
     MarksInOrder,
-    /// A promise is synced before it is given, and kept.
+    /// A promise is synced before it is sent, and is never broken.
     PromisesHold,
-    /// What damage may have cost is in doubt until it is made good.
+    /// A log that may have lost frames to damage stays in doubt until it is repaired.
     InDoubt,
-    /// What retention keeps is there, and what stands for the rest tells the truth.
+    /// Retained events stay readable, and checkpoints describe deleted frames correctly.
     Kept,
-    /// Each copy has the rows that its log keeps.
+    /// Each replica's rows match its log.
     KeptRows,
-    /// What a survivor had of an incarnation that is over stays.
+    /// Frames that a surviving node applied in a past incarnation are never lost.
     Survives,
-    /// Nothing is faulted where nothing was damaged.
+    /// No shard is faulted unless a disk was damaged.
     NoFault,
-    /// Once the faults have ended all gets well.
+    /// The cluster recovers once faults stop.
     GetsWell,
-    /// What the cores assert of themselves.
+    /// The cores' own assertions hold.
     OwnChecks,
 }
 
@@ -104,12 +105,11 @@ impl fmt::Display for Law {
     }
 }
 
-/// What was broken, and how.
+/// A violated invariant and a description of the violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Breach {
-    /// Which law.
     pub law: Law,
-    /// How, in a sentence.
+    /// One sentence that describes the violation.
     pub what: String,
 }
 
@@ -129,7 +129,7 @@ pub(crate) struct Laws {
 }
 
 impl Laws {
-    /// Keeps the first breach.
+    /// Records a failed check, unless an earlier violation is already recorded.
     pub fn judge(&mut self, law: Law, verdict: Result<(), String>) {
         if let Err(what) = verdict {
             self.breach.get_or_insert(Breach { law, what });

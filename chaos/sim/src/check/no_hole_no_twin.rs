@@ -1,5 +1,5 @@
-//! Law 5: in the committed log each frame follows the one before, each lane's offsets are contiguous, and each batch of
-//! an idempotent producer is there once, in its order.
+//! Checks invariant 5: each committed frame follows the previous one, each lane's offsets are contiguous, and each
+//! batch of an idempotent producer appears once and in order.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use meridian_batch::BatchView;
 use meridian_storage::{Chain, Frame, FrameKind};
 use meridian_types::{Lane, NodeId, Offset, ProducerEpoch, ProducerId, Seq, ShardId};
 
-/// How far each log, lane and producer is.
+/// Tracks the end of each log and lane, and each producer's next sequence.
 #[derive(Debug, Default)]
 pub struct NoHoleNoTwin {
     ends: BTreeMap<ShardId, (Seq, Chain)>,
@@ -16,7 +16,7 @@ pub struct NoHoleNoTwin {
 }
 
 impl NoHoleNoTwin {
-    /// Any replica, wherever it is, appends `frame` after `before`.
+    /// Checks a frame that any replica appends after `previous`.
     pub fn appended(node: NodeId, before: Option<&Frame>, frame: &Frame) -> Result<(), String> {
         let (last, chain) =
             before.map_or((Seq::ZERO, Chain::GENESIS), |frame| (frame.header.seq, frame.header.chain));
@@ -29,7 +29,7 @@ impl NoHoleNoTwin {
         ))
     }
 
-    /// The next frame is committed.
+    /// Checks and records the next committed frame.
     pub fn committed(&mut self, frame: &Frame) -> Result<(), String> {
         let header = &frame.header;
         let shard = header.shard_id();
@@ -53,7 +53,8 @@ impl NoHoleNoTwin {
             return Ok(());
         }
         let (id, epoch, first) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
-        // A later incarnation goes on where the one before ended; `incarnations.rs` looks at both.
+        // In a later incarnation a producer continues its earlier sequence. `incarnations.rs` checks across
+        // incarnations.
         let begins_at = if lane.origin.incarnation.0 > 1 { first } else { 0 };
         let known = self.producers.entry((lane, id)).or_insert((epoch, begins_at));
         if epoch < known.0 {

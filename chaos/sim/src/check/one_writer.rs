@@ -1,18 +1,18 @@
-//! Law 2: only its origin appends to a lane, and in each epoch one process of one node.
+//! Checks invariant 2: only a lane's origin appends to it, and only one process does so in each epoch.
 
 use std::collections::BTreeMap;
 
 use meridian_storage::Frame;
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, NodeId, ShardId};
 
-/// Who has written in which epoch.
+/// Tracks the writer of each epoch of each shard.
 #[derive(Debug, Default)]
 pub struct OneWriter {
     writers: BTreeMap<(ShardId, LogEpoch), (NodeId, Boot)>,
 }
 
 impl OneWriter {
-    /// A leader made a frame of its own.
+    /// Checks a frame that a leader created.
     pub fn wrote(
         &mut self,
         (node, boot): (NodeId, Boot),

@@ -1,12 +1,12 @@
-//! A fence is answered from the synced end, once the promise is synced; and after a promise nothing is done in a lower
-//! epoch (faults 2, 11, 38).
+//! Checks promises (faults 2, 11 and 38). A replica answers a fence with its synced log end, only after syncing the
+//! promise, and never acts in a lower epoch afterwards.
 
 use meridian_shard::FenceAnswer;
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, ShardId};
 
 use super::stored::StoredLog;
 
-/// A replica answers a fence.
+/// Checks a replica's response to a fence against its disk.
 pub fn answered(
     node: NodeId,
     shard: ShardId,
@@ -29,7 +29,7 @@ pub fn answered(
     Ok(())
 }
 
-/// A replica does something in an epoch.
+/// Checks that a replica does not act in an epoch below its promise.
 pub fn acts(
     node: NodeId,
     shard: ShardId,

@@ -1,8 +1,8 @@
-//! A linearizable read misses nothing that was acknowledged before it began.
+//! Checks that a linearizable read sees everything that was acknowledged before it started.
 
 use meridian_types::{NodeId, Seq, ShardId};
 
-/// A read of `shard` is answered with `committed`; before it began, `acknowledged` was.
+/// Checks a read that returned `committed`. `acknowledged` is the highest seq acknowledged before the read started.
 pub fn answered(node: NodeId, shard: ShardId, committed: Seq, acknowledged: Seq) -> Result<(), String> {
     if committed >= acknowledged {
         return Ok(());

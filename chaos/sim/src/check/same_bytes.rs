@@ -1,4 +1,4 @@
-//! Law 3: any two replicas, in whatever region, agree on every offset that both have committed.
+//! Checks invariant 3: any two replicas, in any region, agree on every offset that both have committed.
 
 use meridian_storage::{Dropped, Frame, FrameKind};
 use meridian_types::{NodeId, Seq, ShardId};
@@ -6,7 +6,7 @@ use meridian_types::{NodeId, Seq, ShardId};
 use super::kept::Kept;
 use super::truth::Truth;
 
-/// A replica takes its log for committed up to `seq`, where it has `frame`.
+/// Checks the `frame` at a replica's committed mark `seq` against the reference log.
 pub fn committed(
     truth: &Truth,
     node: NodeId,
@@ -33,7 +33,7 @@ pub fn committed(
     }
 }
 
-/// What a replica can read in the end is what is committed, byte for byte, up to where the shard ends; but for what was dropped.
+/// Checks that a replica's final log equals the committed log byte for byte up to `end`, except for deleted frames.
 pub fn whole(
     (truth, kept): (&Truth, &Kept),
     node: NodeId,

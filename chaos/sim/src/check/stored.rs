@@ -1,20 +1,21 @@
-//! A recovered log is what was stored last, and at no time a frame that was truncated (fault 35); what was synced is there.
+//! Checks that a recovered log matches the last state written: it has every synced frame and no truncated frame (fault
+//! 35).
 
 use meridian_storage::{Chain, Entry, Frame, FrameKind};
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, ShardId};
 
 use super::truth::Truth;
 
-/// What a node's disk has synced of a shard, by the words of the volume's format alone.
+/// A model of a shard's log on one disk, built only from the synced volume entries.
 #[derive(Clone, Debug, Default)]
 pub struct StoredLog {
     pub frames: Vec<Frame>,
     pub promised: LeaderEpoch,
-    /// How far it is written that the log was applied.
+    /// Applied mark recorded in the volume.
     pub applied: Seq,
-    /// It is written that frames from there on may be lost.
+    /// Seq from which the volume records that frames may be lost.
     pub doubt: Option<Seq>,
-    /// What it was before bits flipped in it, until that is made good: see `doubt.rs`.
+    /// States of the log before bits flipped, retained until it is repaired. See `doubt.rs`.
     pub before: Vec<Self>,
 }
 
@@ -26,7 +27,7 @@ impl StoredLog {
         self.frames.get(usize::try_from(seq.0 - 1).ok()?).map(|frame| frame.header.chain)
     }
 
-    /// Whether it has that frame, or had it before bits flipped.
+    /// Returns whether the log has the frame, or had it before bits flipped.
     pub fn had(&self, seq: Seq, chain: Chain) -> bool {
         self.chain(seq) == Some(chain) || self.before.iter().any(|before| before.had(seq, chain))
     }
@@ -46,10 +47,10 @@ impl StoredLog {
             .map_or(LogEnd::default(), |last| LogEnd { epoch: last.header.log_epoch, seq: last.header.seq })
     }
 
-    /// An entry is synced.
+    /// Applies a synced entry to the model.
     pub fn take(&mut self, entry: &Entry, truth: &Truth) {
         match entry {
-            // Whoever goes on behind frames that were dropped is as one that has them.
+            // A replica that skips deleted frames is modelled as if it had them.
             Entry::Frame(frame) if frame.header.kind == FrameKind::Checkpoint => {
                 let (shard, from) = (frame.header.shard_id(), self.last().next());
                 self.frames.extend_from_slice(truth.between(shard, from, frame.header.last_seq()));
@@ -71,7 +72,7 @@ impl StoredLog {
                 self.doubt = None;
                 self.before.clear();
             }
-            // What the log holds stays what it is.
+            // Relocating frames does not change the log's contents.
             Entry::Moved(_) => {}
             Entry::Applied { through, .. } => self.applied = self.applied.max(*through),
         }
@@ -85,7 +86,7 @@ impl StoredLog {
     }
 }
 
-/// Nothing is queued: the replica's log is the disk's.
+/// Checks that a replica's log equals the log on disk when no writes are queued.
 pub fn settled(node: NodeId, shard: ShardId, stored: &StoredLog, view: &[Frame]) -> Result<(), String> {
     if stored.is(view, stored.promised) {
         return Ok(());
@@ -100,8 +101,8 @@ pub fn settled(node: NodeId, shard: ShardId, stored: &StoredLog, view: &[Frame])
     ))
 }
 
-/// A process starts that does not write as its region did before: of what that wrote it has what was applied, by its index or by
-/// what is written in the volume, and that was synced.
+/// Checks the recovery of a past incarnation's shard. The log must hold exactly the synced frames that were applied,
+/// according to the index or the volume's applied mark.
 pub fn kept(
     node: NodeId,
     shard: ShardId,
@@ -126,7 +127,7 @@ pub fn kept(
     ))
 }
 
-/// A process starts: its log is what was synced, or that and the round that was being written.
+/// Checks that a recovered log equals the synced log, with or without the round that was in flight.
 pub fn recovered(
     node: NodeId,
     shard: ShardId,

@@ -1,15 +1,15 @@
-//! What is committed in each origin: the frames that its leaders' committed marks have passed, for ever.
+//! The reference log: every frame that an origin's leaders have committed. Frames are never removed from it.
 
 use std::collections::BTreeMap;
 
 use meridian_storage::{Chain, Frame};
 use meridian_types::{LeaderEpoch, Seq, ShardId};
 
-/// The committed log of each shard: frame n at n − 1.
+/// The committed log of each shard. Frame n is at index n − 1.
 #[derive(Debug, Default)]
 pub struct Truth {
     logs: BTreeMap<ShardId, Vec<Frame>>,
-    /// The leadership whose leader committed each of them.
+    /// Leader epoch in which each frame was committed.
     committed_in: BTreeMap<ShardId, Vec<LeaderEpoch>>,
 }
 
@@ -30,7 +30,7 @@ impl Truth {
         self.frame(shard, seq).map(|frame| frame.header.chain)
     }
 
-    /// The frames from one to another, as far as they are committed.
+    /// Returns the committed frames in `first..=last`.
     pub fn between(&self, shard: ShardId, first: Seq, last: Seq) -> &[Frame] {
         let log = self.log(shard);
         let end = log.len().min(usize::try_from(last.0).unwrap_or(usize::MAX));
@@ -38,13 +38,13 @@ impl Truth {
         log.get(from..end).unwrap_or_default()
     }
 
-    /// The leadership in which a frame was committed; none: it is not.
+    /// Returns the epoch in which a frame was committed, or `None` if it is not committed.
     pub fn committed_in(&self, shard: ShardId, seq: Seq) -> Option<LeaderEpoch> {
         let at = usize::try_from(seq.0.checked_sub(1)?).ok()?;
         self.committed_in.get(&shard)?.get(at).copied()
     }
 
-    /// The next committed frame.
+    /// Appends the next committed frame.
     pub fn push(&mut self, shard: ShardId, frame: Frame, by: LeaderEpoch) {
         self.committed_in.entry(shard).or_default().push(by);
         self.logs.entry(shard).or_default().push(frame);

@@ -1,4 +1,5 @@
-//! The log of a coordinator: rows wait in the real backlog, frames are committed one by one, and answers leave once what they tell of is kept.
+//! Models a coordinator's log. Rows wait in the production backlog, frames commit one at a time, and responses are
+//! released once the changes that they report are committed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,18 +12,18 @@ use rand::seq::SliceRandom as _;
 
 use super::scene::Scene;
 
-/// With the answers that wait for it.
+/// A coordinator's log and the responses that wait for it.
 pub struct Log<A> {
     rows: BTreeMap<Bytes, Bytes>,
     backlog: Backlog,
-    /// Answers that wait for the backlog,
+    /// Responses that wait for the rows in `backlog`.
     waiting: Vec<A>,
-    /// frames on their way, and the answers that wait for these.
+    /// Frames being written, and the responses that wait for them.
     writing: (VecDeque<Vec<KeptRow>>, Vec<A>),
 }
 
 impl<A> Log<A> {
-    /// Its frames may be so small that changes are cut.
+    /// Creates a log with a random frame size, which may be small enough to split a change across frames.
     pub fn new(scene: &mut Scene<'_>) -> Self {
         let backlog = Backlog::new(1 << scene.rng.random_range(6..14));
         Self { rows: BTreeMap::new(), backlog, waiting: Vec::new(), writing: Default::default() }
@@ -32,12 +33,12 @@ impl<A> Log<A> {
         self.backlog.add(change);
     }
 
-    /// It leaves once all is kept that was changed by now.
+    /// Queues a response until all changes made so far are committed.
     pub fn answer(&mut self, answer: A) {
         self.waiting.push(answer);
     }
 
-    /// Goes on writing. The answers that leave.
+    /// Advances the write in progress and returns the responses that can now be sent.
     pub fn step(&mut self, scene: &mut Scene<'_>) -> Vec<A> {
         if self.writing.0.is_empty() {
             let mut frames = self.backlog.take();
@@ -55,7 +56,7 @@ impl<A> Log<A> {
         if self.writing.0.is_empty() { std::mem::take(&mut self.writing.1) } else { Vec::new() }
     }
 
-    /// The coordinator ends. Some of the frames that were on their way may be committed all the same.
+    /// Simulates a coordinator failure. Some of the frames in flight may still commit.
     pub fn change_coordinator(&mut self, scene: &mut Scene<'_>) {
         let under_way = self.writing.0.len();
         let frames = scene.rng.random_range(0..=under_way);
@@ -72,7 +73,7 @@ impl<A> Log<A> {
         self.rows.extend(self.writing.0.drain(..frames).flatten().map(|row| (row.key, row.value)));
     }
 
-    /// What is kept under keys that begin so.
+    /// Returns the committed rows whose keys start with `prefix`.
     pub fn rows(&self, prefix: &[u8]) -> Vec<KeptRow> {
         let rows = self.rows.iter().filter(|(key, _)| key.starts_with(prefix));
         rows.map(|(key, value)| KeptRow { key: key.clone(), value: value.clone() }).collect()

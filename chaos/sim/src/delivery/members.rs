@@ -1,4 +1,5 @@
-//! The consumer group: its coordinator, and members that join, read, commit, hand over, leave, stand still and die.
+//! Simulates a consumer group: its coordinator, and members that join, read, commit, hand over partitions, leave, stall
+//! and crash.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::check::handled::Handled;
 use crate::check::holders::Holders;
 
 const SESSION: Duration = Duration::from_millis(1_500);
-/// A member has read so many events that it has not handled yet.
+/// Number of events that a member has read but not yet handled.
 const READ_AHEAD: u64 = 2;
 
 type Holds = Vec<(Partition, u64)>;
@@ -39,7 +40,7 @@ enum Message {
         has: Vec<Assigned>,
         cursor: Cursor,
     },
-    /// Of these partitions it has nothing to commit any more before `cursor`.
+    /// Acknowledges a commit of these partitions up to `cursor`.
     Committed {
         member: Arc<str>,
         holds: Holds,
@@ -48,13 +49,13 @@ enum Message {
     Fenced(Arc<str>),
 }
 
-/// A life of a member.
+/// One session of a group member.
 struct Member {
     id: Arc<str>,
     instance: String,
     knows: u64,
     has: BTreeMap<Partition, Assigned>,
-    /// The last epoch in which it has had each partition.
+    /// Last epoch in which the member owned each partition.
     had: BTreeMap<Partition, u64>,
     handled: Cursor,
     stands_until: u64,
@@ -95,7 +96,7 @@ impl Member {
         let before = std::mem::take(&mut self.has);
         for its in has {
             let is_new = self.had.insert(its.partition, its.epoch) != Some(its.epoch);
-            // What it has given up is its own again where nobody else wants it any more.
+            // A partition that the member gave up returns to it if no other member needs it any more.
             if is_new || !its.give_up && !before.contains_key(&its.partition) {
                 for lane in lanes_of(its.partition) {
                     self.handled.set(lane.origin, lane.partition, cursor.next(lane.origin, lane.partition));
@@ -109,7 +110,7 @@ impl Member {
     }
 }
 
-/// See the module.
+/// The simulated group: coordinator, members and checkers.
 pub struct Members {
     id: GroupId,
     group: Group,
@@ -277,7 +278,7 @@ impl Members {
         self.log.answer(Message::Committed { member, holds, cursor: kept });
     }
 
-    /// What a member is told from now on.
+    /// Checks a response at the moment that the coordinator sends it.
     fn leaves(&mut self, scene: &mut Scene<'_>, answer: &Message) {
         match answer {
             Message::Told { member, generation, has, .. } => {
@@ -294,7 +295,7 @@ impl Members {
         }
     }
 
-    /// The group as the log has it.
+    /// Restores the group from the log.
     fn kept(&self, scene: &Scene<'_>) -> Group {
         let stored = self.log.rows(&self.id.group_key()).pop().and_then(|row| read_group(&row.value));
         let positions = self.log.rows(&self.id.positions_key());

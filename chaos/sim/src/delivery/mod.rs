@@ -1,7 +1,8 @@
-//! A consumer group and a work queue on one stream: the real cores, with members, workers, a network and coordinators that come from the seed.
+//! Simulates a consumer group and a work queue on one stream, using the production cores. Members, workers, the network
+//! and coordinator changes derive from the seed.
 //!
-//! Below them is a log that keeps whole frames in their order and loses an end that was not committed. That a shard's log does so is what the rest
-//! of the simulation shows. Times are in milliseconds.
+//! The cores run on a model log that stores whole frames in order and may lose an uncommitted tail. The rest of the
+//! simulation verifies that a shard's log behaves this way. Times are in milliseconds.
 
 mod log;
 mod members;
@@ -18,12 +19,12 @@ use crate::check::{Breach, Law};
 use crate::coverage::Coverage;
 use crate::trace::Trace;
 
-/// So many steps have faults.
+/// Number of steps during which faults are injected.
 const STEPS: u64 = 2_000;
-/// Within so many more all is to be handled.
+/// Number of further steps within which every event must be handled.
 const CALM_STEPS: u64 = 50_000;
 
-/// Runs the history of a seed. The first law that was broken.
+/// Runs the delivery history of `seed` and returns the first violation, if any.
 pub fn history(seed: u64, trace: &mut Trace, met: &mut Coverage) -> Option<Breach> {
     let mut scene = Scene::new(seed, trace, met);
     let (mut members, mut workers) = (Members::new(&mut scene), Workers::new(&mut scene));

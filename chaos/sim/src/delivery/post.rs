@@ -1,4 +1,4 @@
-//! Messages on their way: late, out of their order, twice or never.
+//! A simulated network that delays, reorders, duplicates and drops messages.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,9 @@ use rand::RngExt as _;
 
 use super::scene::Scene;
 
-/// See the module.
+/// The messages in flight between a coordinator and its clients.
 pub struct Post<M> {
-    /// By when they arrive, and their number.
+    /// Messages keyed by arrival time and send order.
     under_way: BTreeMap<(u64, u64), M>,
     sent: u64,
 }
@@ -28,7 +28,7 @@ impl<M: Clone> Post<M> {
         }
     }
 
-    /// The next one that has arrived by now.
+    /// Removes and returns the next message that has arrived by `now`.
     pub fn arrived(&mut self, now: u64) -> Option<M> {
         self.under_way.first_entry().filter(|first| first.key().0 <= now).map(|first| first.remove())
     }

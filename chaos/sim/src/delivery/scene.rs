@@ -1,4 +1,4 @@
-//! What the group and the queue have in common: chance, time, the stream, and who judges.
+//! State shared by the group and queue simulations: randomness, time, the stream and the checkers.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -14,26 +14,27 @@ use crate::coverage::Coverage;
 use crate::trace::Trace;
 
 pub const STREAM: StreamId = StreamId(1);
-/// What clocks show when a history begins.
+/// Wall-clock time at the start of a history, in Unix milliseconds.
 const BEGINS: u64 = 1_800_000_000_000;
 const MOST_PARTITIONS: u32 = 6;
 
-/// See the module.
+/// The environment in which the group and the queue run.
 pub struct Scene<'a> {
     pub rng: Rng,
     pub step: u64,
     pub now: u64,
-    /// The faults have ended.
+    /// Whether fault injection has stopped.
     pub is_calm: bool,
     pub partitions: u32,
-    /// Where the stream ends.
+    /// Current end of the stream.
     pub end: Cursor,
-    /// When the coordinators' clock was last set ahead.
+    /// Time at which the coordinator's clock last jumped forward.
     pub set_ahead: Option<u64>,
-    /// What that clock shows at time 0.
+    /// The coordinator's wall-clock time at simulated time 0.
     clock: u64,
     has_jumping_clock: bool,
-    /// The cores take instants. Only how far they are apart counts, so it does not matter which this is.
+    /// Instant that represents simulated time 0. Its value is arbitrary, because the cores only use differences between
+    /// instants.
     zero: Instant,
     pub laws: Laws,
     pub met: &'a mut Coverage,
@@ -60,7 +61,7 @@ impl<'a> Scene<'a> {
         }
     }
 
-    /// Time passes, and the stream grows.
+    /// Advances time. May also add events or a partition, or make the clock jump.
     pub fn tick(&mut self, is_calm: bool) {
         (self.step, self.is_calm) = (self.step + 1, is_calm);
         self.now += self.rng.random_range(1..30);
@@ -81,12 +82,12 @@ impl<'a> Scene<'a> {
         }
     }
 
-    /// Once in so many times.
+    /// Returns true with probability 1 / `one_in`.
     pub fn chance(&mut self, times: u32) -> bool {
         self.rng.random_ratio(1, times)
     }
 
-    /// The same, for as long as there are faults.
+    /// Like `chance`, but always false once faults have stopped.
     pub fn fault(&mut self, times: u32) -> bool {
         !self.is_calm && self.chance(times)
     }
@@ -101,7 +102,7 @@ impl<'a> Scene<'a> {
         Now { instant: self.zero + Duration::from_millis(self.now), time: Timestamp(self.clock + self.now) }
     }
 
-    /// The time of one of its instants.
+    /// Converts an instant to simulated milliseconds.
     pub fn time_of(&self, instant: Instant) -> u64 {
         u64::try_from((instant - self.zero).as_millis()).unwrap_or(u64::MAX)
     }
@@ -118,7 +119,7 @@ impl<'a> Scene<'a> {
     }
 }
 
-/// Two regions publish.
+/// Returns a partition's lanes, one for each of the two publishing regions.
 pub fn lanes_of(partition: Partition) -> [Lane; 2] {
     [1, 2].map(|region| Lane { stream: STREAM, partition, origin: Origin::first(RegionId(region)) })
 }

@@ -1,4 +1,5 @@
-//! The work queue: its coordinator, workers that finish, fail, take long and die, the stream of its dead letters, and who has those tried anew.
+//! Simulates a work queue: its coordinator, its dead-letter stream, redrives, and workers that complete, fail, extend
+//! leases and crash.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,36 +29,36 @@ use crate::check::settled::Settled;
 
 const LEASE: u64 = 1_000;
 const DEAD: StreamId = StreamId(2);
-/// Dead letters without an answer are published again after so long.
+/// Time after which an unacknowledged dead-letter batch is published again.
 const BURIED_WITHIN: u64 = 500;
 
 #[derive(Clone)]
 enum Message {
     Leased(Lease),
     Settle(Place, u64, Outcome),
-    /// The log has kept that it is done, as of that step.
+    /// The event's completion is committed, effective from the given step.
     Done(Place, u64),
-    /// The same of a lease that lasts until then.
+    /// A lease extension is committed. Carries the lease number and the new expiry.
     Extended(Place, u64, u64),
-    /// Dead letters, of the coordinator with this number.
+    /// A dead-letter batch, with the number of the coordinator that publishes it.
     Publish(LetterBatch, u64),
-    /// They end there.
+    /// Acknowledges a dead-letter batch with its end offset.
     Published(LetterBatch, u64, Offset),
 }
 
-/// See the module.
+/// The simulated queue: coordinator, workers and checkers.
 pub struct Workers {
     id: GroupId,
     queue: Queue,
-    /// How many coordinators there were before.
+    /// Number of the current coordinator, starting at 0.
     coordinator: u64,
     buries_after: u64,
     log: Log<Message>,
     post: Post<Message>,
-    /// What workers have in hand.
+    /// Leases that workers currently hold.
     at_work: Vec<Lease>,
     letters: Vec<Place>,
-    /// Where the batches end that the stream of dead letters has.
+    /// End offset of each batch in the dead-letter stream.
     batches: BTreeMap<(ProducerId, i32), Offset>,
     holders: Holders,
     handled: Handled,
@@ -154,7 +155,7 @@ impl Workers {
         }
     }
 
-    /// A worker is through with an event, one way or another.
+    /// Lets a random worker complete, release, reject or extend its lease, or crash.
     fn work(&mut self, scene: &mut Scene<'_>) {
         if self.at_work.is_empty() || scene.fault(2) {
             return;
@@ -178,7 +179,8 @@ impl Workers {
         self.post.send(scene, Message::Settle(lease.place, lease.number, outcome));
     }
 
-    /// As the gateway does it: a batch is kept before it is published, and is the same at each try.
+    /// Publishes dead letters as the gateway does: a batch is logged before it is published, and is identical on every
+    /// retry.
     fn bury(&mut self, scene: &mut Scene<'_>) {
         let Some((letters, before)) = self.queue.dying(3).filter(|_| scene.now >= self.buries_after) else {
             return;
@@ -199,7 +201,7 @@ impl Workers {
         self.answer(Message::Publish(batch, self.coordinator));
     }
 
-    /// Where it has driven the dead letters to.
+    /// Returns the offset up to which dead letters have been redriven.
     fn driven(&self) -> Offset {
         self.queue.driven(DEAD).next(dead_lane().origin, dead_lane().partition)
     }
@@ -233,7 +235,7 @@ impl Workers {
                     Outcome::Extend(_) => {
                         return self.answer(Message::Extended(place, number, scene.now + LEASE));
                     }
-                    // As of the next step: a redrive of this one came before.
+                    // Effective from the next step, because any redrive in this step came first.
                     Outcome::Done => self.answer(Message::Done(place, scene.step + 1)),
                     Outcome::GiveBack { .. } | Outcome::Reject(_) => {}
                 }
@@ -251,7 +253,7 @@ impl Workers {
         }
     }
 
-    /// The stream of dead letters knows a retry by its producer and sequence.
+    /// Appends a batch to the dead-letter stream, which deduplicates retries by producer and sequence.
     fn store(&mut self, scene: &mut Scene<'_>, batch: &LetterBatch) -> Offset {
         let known = (batch.producer, batch.sequence.get());
         if let Some(end) = self.batches.get(&known) {
@@ -266,7 +268,7 @@ impl Workers {
         *self.batches.entry(known).or_insert(Offset(self.letters.len() as u64))
     }
 
-    /// What the coordinator says from now on.
+    /// Checks a committed response and sends it.
     fn leaves(&mut self, scene: &mut Scene<'_>, answer: Message) {
         match answer {
             Message::Leased(lease) => {
@@ -305,7 +307,7 @@ impl Workers {
         self.queue.is_idle() && !has_letters && self.queue.cursor().has_reached(&scene.end)
     }
 
-    /// All dead letters were tried anew, by workers that never fail.
+    /// Checks that every event was handled. By now all dead letters were redriven to workers that no longer fail.
     pub fn last_checks(&self, scene: &mut Scene<'_>) {
         scene.judge(Law::NoEventLost, self.handled.all_before(&scene.end, |_| false));
     }

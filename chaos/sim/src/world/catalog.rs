@@ -1,5 +1,5 @@
-//! The catalog: the real machine over one order of entries, which nodes learn of late. A process whose region goes on under
-//! another incarnation ends in order and begins anew in its place, as `node/src/serve.rs` has it.
+//! The simulated catalog: the production state machine over one log, which nodes apply with a delay. As in production,
+//! a process restarts gracefully when its region moves to a new incarnation.
 
 use bytes::Bytes;
 use meridian_metadata::catalog::{
@@ -13,7 +13,7 @@ use super::{At, Event, World, restore};
 use crate::check::Law;
 use crate::node::CLUSTER;
 
-/// The entries, and what they add up to.
+/// The catalog's entries and the resulting state.
 #[derive(Default)]
 pub struct CatalogLog {
     pub log: Vec<Bytes>,
@@ -23,7 +23,7 @@ pub struct CatalogLog {
 impl World {
     pub(super) fn genesis(&mut self) {
         let regions = 0..self.swarm.regions;
-        let name = |region: usize| RegionName::new(format!("r{region}")).expect("a short name");
+        let name = |region: usize| RegionName::new(format!("r{region}")).expect("the region name is valid");
         let rows = regions.clone().map(|r| RegionRow::first(region_id(r), name(r), self.swarm.shards));
         let nodes = regions.flat_map(|region| {
             let count = self.swarm.nodes[region];
@@ -38,7 +38,7 @@ impl World {
         self.decide(Change::Genesis(genesis));
     }
 
-    /// An entry is ordered; everybody learns of it sooner or later.
+    /// Commits a catalog entry and schedules every node to apply it after a random delay.
     pub(super) fn decide(&mut self, change: Change) -> Option<Outcome> {
         let request = RequestId(Uuid::from_u128(self.catalog.log.len() as u128 + 1));
         let command = Command { request, at: Timestamp(1), change };
@@ -58,7 +58,7 @@ impl World {
         }
     }
 
-    /// Every shard that a node's process keeps.
+    /// Returns the shards that a node's process should host.
     pub(super) fn wanted(&self, id: NodeId) -> Vec<ShardId> {
         self.nodes.get(&id).map_or_else(Vec::new, |node| node.catalog.shards_for(node.home))
     }
@@ -95,13 +95,13 @@ impl World {
         self.show_all(at);
     }
 
-    /// What a node's region writes as, as that node knows it.
+    /// Returns the origin of a node's region according to that node's catalog.
     pub(super) fn written_as(&self, id: NodeId) -> Option<meridian_types::Origin> {
         let node = self.nodes.get(&id)?;
         Some(node.catalog.region(region_id(node.region))?.origin())
     }
 
-    /// The links are told of each copy how it is.
+    /// Schedules a progress report to the links for every mirror in the process.
     pub(super) fn show_all(&mut self, at: At) {
         let shards: Vec<ShardId> =
             self.process(at).map(|process| process.hosts.keys().copied().collect()).unwrap_or_default();

@@ -5,12 +5,12 @@ use meridian_types::{NodeId, RegionId};
 
 use crate::node::disk_uuid;
 
-/// A region's number.
+/// Converts a region index to its ID.
 pub fn region_id(region: usize) -> RegionId {
     RegionId(region as u16 + 1)
 }
 
-/// A node's row.
+/// Builds a node's catalog row.
 pub fn node_row(id: NodeId, region: usize) -> NodeRow {
     NodeRow {
         id,

@@ -1,4 +1,5 @@
-//! Producers that retry, consumers that read on from their cursors anywhere, readers that want what is newest.
+//! Simulated clients: producers that retry, consumers that resume from their cursors on any node, and linearizable
+//! readers.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,17 +21,17 @@ use crate::host::Waiting;
 use crate::swarm::Swarm;
 
 const STREAM: StreamId = StreamId(1);
-/// How long a client waits for an answer, in µs.
+/// Time for which a client waits for a response.
 const PATIENCE: u64 = 400_000;
 
-/// A batch that was not answered yet.
+/// A batch that has not been acknowledged yet.
 #[derive(Clone)]
 struct Batch {
     number: u64,
-    /// Among its client's batches.
+    /// Position among the client's batches.
     index: u64,
     publish: Publish,
-    /// The try under way.
+    /// ID of the attempt in flight, if any.
     ticket: Option<u64>,
     bytes: usize,
 }
@@ -44,21 +45,21 @@ struct Client {
     next_sequence: i32,
     made: u64,
     open: VecDeque<Batch>,
-    /// When the last thing that it sent arrives: it keeps their order.
+    /// Arrival time of the client's last request, which keeps its requests in order.
     arrives: u64,
     retrying: bool,
-    /// How often in a row it was told that what it sends does not follow what is known of it.
+    /// Number of consecutive out-of-sequence or expired-producer rejections.
     unknown: u32,
 }
 
-/// All clients.
+/// The state of all simulated clients.
 pub struct Clients {
     all: Vec<Client>,
     consumers: usize,
-    /// Old generations' batches that are still on some way.
+    /// Batches of old producer epochs that may still arrive.
     ghosts: Vec<(usize, Publish)>,
     numbers: u64,
-    /// The first answer of each batch.
+    /// First acknowledgement of each batch.
     answered: BTreeMap<u64, Ack>,
 }
 
@@ -84,7 +85,7 @@ impl Clients {
         Self { all, consumers: swarm.consumers, ghosts: Vec::new(), numbers: 0, answered: BTreeMap::new() }
     }
 
-    /// Where a client publishes.
+    /// Returns the region to which a client publishes.
     pub fn region_of(&self, client: usize) -> usize {
         self.all[client].region
     }
@@ -125,7 +126,7 @@ impl World {
         self.clients.numbers += 1;
         let number = self.clients.numbers;
         let client = &mut self.clients.all[at];
-        // As Kafka's clients: a batch is at most so far ahead of the oldest without an answer.
+        // Like a Kafka client, limit how far a batch may run ahead of the oldest unacknowledged one.
         let oldest = client.open.front().map_or(client.made, |batch| batch.index);
         if client.made - oldest >= self.swarm.pipeline as u64 {
             return None;
@@ -136,7 +137,7 @@ impl World {
         let producer = client.id.is_some().then(|| Producer {
             id: client.id,
             epoch: client.epoch,
-            sequence: Sequence::new(sequence).expect("far from the last"),
+            sequence: Sequence::new(sequence).expect("the sequence is in range"),
         });
         client.next_sequence += events as i32;
         let publish = Publish {
@@ -155,7 +156,7 @@ impl World {
         Some(())
     }
 
-    /// A new producer under the same id: the old one's retries may still be on their way.
+    /// Starts a new epoch of a random producer. Retries from the old epoch may still arrive.
     fn renew(&mut self) -> Option<()> {
         let at = self.rng.random_range(0..self.clients.all.len());
         let client = &mut self.clients.all[at];
@@ -170,7 +171,7 @@ impl World {
         Some(())
     }
 
-    /// A retry of a producer that was renewed since.
+    /// Sends a delayed retry from an old producer epoch.
     fn haunt(&mut self) -> Option<()> {
         let ghosts = self.clients.ghosts.clone();
         let (client, publish) = self.pick(&ghosts)?;
@@ -182,7 +183,7 @@ impl World {
         Some(())
     }
 
-    /// Who leads, as some node knows it, or as a client that is wrong.
+    /// Returns the leader according to a random node. Sometimes returns any node, to simulate stale client metadata.
     fn guess(&mut self, region: usize, partition: Partition) -> Option<NodeId> {
         let ids: Vec<NodeId> =
             self.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
@@ -192,7 +193,7 @@ impl World {
         if self.chance(15) { self.pick(&ids) } else { leader.or(Some(asked)) }
     }
 
-    /// Sends what is not under way, in order.
+    /// Sends, in order, the client's batches that are not in flight.
     pub(super) fn kick(&mut self, at: usize) {
         let (region, partition) = (self.clients.all[at].region, self.clients.all[at].partition);
         self.clients.all[at].retrying = false;
@@ -230,7 +231,7 @@ impl World {
         let Some(process) = self.process(at) else { return };
         let full = process.volume.is_full();
         if full {
-            // As the gateway: before an offset is given. To the client it is one more reason to try again.
+            // Like the gateway, reject before assigning an offset. The client retries.
             self.met.met("operation: refused, the disk is full");
         }
         if full || !recovered || !self.process(at).is_some_and(|process| process.hosts.contains_key(&shard)) {
@@ -292,7 +293,7 @@ impl World {
                 for batch in &mut client.open {
                     batch.ticket = None;
                 }
-                // What the region lost with its disks it does not know of any more: what is open begins anew.
+                // A restored region may have lost the producer's state, so pending batches restart in a new epoch.
                 let unknown = matches!(reject, Reject::OutOfSequence { .. } | Reject::ProducerExpired);
                 client.unknown += u32::from(unknown && place == 0);
                 if client.unknown > 3
@@ -317,7 +318,7 @@ impl World {
         self.judge(Law::NoHoleNoTwin, verdict);
     }
 
-    /// A new epoch of the producer, in which what is open is sent once more.
+    /// Starts a new producer epoch and rebuilds the pending batches for it.
     fn begin_sequences_anew(&mut self, at: usize) {
         self.met.met("operation: a producer begins anew, for its region has lost what it wrote");
         let clients = &mut self.clients;
@@ -327,7 +328,7 @@ impl World {
         client.next_sequence = 0;
         for open in &mut client.open {
             clients.numbers += 1;
-            let sequence = Sequence::new(client.next_sequence).expect("far from the last");
+            let sequence = Sequence::new(client.next_sequence).expect("the sequence is in range");
             let producer =
                 client.id.is_some().then_some(Producer { id: client.id, epoch: client.epoch, sequence });
             let events = open.publish.events;
@@ -339,7 +340,7 @@ impl World {
         }
     }
 
-    /// As `region.rs::has_recovered`.
+    /// Returns whether the node has recovered the shard's past incarnations, using the production check.
     fn has_recovered(&mut self, at: At, shard: ShardId) -> bool {
         let region = self.nodes.get(&at.node).and_then(|node| node.catalog.region(shard.origin.region));
         let before = region.map(|region| region.held_before(shard)).unwrap_or_default();
@@ -359,7 +360,7 @@ impl World {
         }
     }
 
-    /// Reads on from a cursor, at any node of any region.
+    /// Reads from a random consumer's cursor on any node of any region.
     fn consume(&mut self) -> Option<()> {
         let consumer = self.rng.random_range(0..self.clients.consumers);
         let region = self.rng.random_range(0..self.swarm.regions);
@@ -393,7 +394,7 @@ impl World {
             frames.extend(all.filter(|frame| frame.header.base_offset >= from).cloned());
             end = frames.last().map_or(end, |frame| frame.header.next_offset());
         }
-        // As `read_plan.rs::take`: what was dropped in between is the next read's matter.
+        // Like a production read, stop at a gap left by deleted events. The next read reports it.
         let hole = frames.windows(2).position(|two| two[0].header.next_offset() != two[1].header.base_offset);
         frames.truncate(hole.map_or(frames.len(), |at| at + 1));
         let begins = process.reader.lane(lane).ok().flatten().map_or(cursor, |state| state.start);
@@ -412,7 +413,7 @@ impl World {
         Some(())
     }
 
-    /// Whoever leads some shard of its own region, or thinks so.
+    /// Picks a random origin shard and a process that believes it leads that shard.
     pub(super) fn some_leader(&mut self) -> Option<(At, ShardId)> {
         let region = self.rng.random_range(0..self.swarm.regions);
         let partition = Partition(self.rng.random_range(0..self.swarm.partitions));
@@ -451,7 +452,7 @@ impl World {
     }
 }
 
-/// A batch whose bytes are told by its number.
+/// Builds a batch whose contents derive from `number`.
 fn batch(number: u64, producer: Option<Producer>, events: u32, bytes: usize) -> Bytes {
     let mut builder = BatchBuilder::new(Codec::None);
     if let Some(producer) = producer {
@@ -462,7 +463,7 @@ fn batch(number: u64, producer: Option<Producer>, events: u32, bytes: usize) -> 
         value.resize(value.len() + bytes, b'.');
         builder
             .push(&BatchEvent { value: Some(Bytes::from(value)), ..BatchEvent::default() })
-            .expect("a small event");
+            .expect("the event fits in a batch");
     }
-    builder.build().expect("a small batch")
+    builder.build().expect("the batch is valid")
 }

@@ -1,4 +1,4 @@
-//! Processes that end, disks that lose power, and what is there when a process starts again.
+//! Simulates process crashes and power loss, and checks the recovered state on restart.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,13 @@ use crate::check::{Law, doubt};
 use crate::node::SinkLink;
 
 impl World {
-    /// The process of a node ends; `power`: its machine too, so that what was not synced may be gone.
+    /// Kills a node's process. With `power_loss`, unsynced writes may also be lost.
     pub(super) fn crash(&mut self, id: NodeId, power: bool) {
         let down = 10_000 + self.some(self.swarm.down);
         self.crash_for(id, power, down);
     }
 
-    /// As `crash`; it starts again after so long.
+    /// Like `crash`, but restarts the node after `downtime` µs.
     pub(super) fn crash_for(&mut self, id: NodeId, power: bool, down: u64) {
         let coin = self.rng.random_bool(0.5);
         let ops = self.rng.random_range(1..4);
@@ -37,7 +37,7 @@ impl World {
             node.in_flight.entry(entry.shard()).or_default().take(entry, &self.laws.truth);
         }
         if coin && !round.is_empty() && !node.disk.crashed() {
-            // In the middle of the write, or of the sync.
+            // Crash during the write or the sync.
             node.disk.crash_at(node.disk.ops() + ops);
             let _ = process.volume.write_round(&round);
             self.met.met("fault: crash in the middle of a round");
@@ -60,7 +60,7 @@ impl World {
         self.after(down, Event::Start(id));
     }
 
-    /// A process takes part in the placement of what its region writes as, as its node knows that when it starts.
+    /// Moves a starting node to the placement group of its region's origin, according to its own catalog.
     fn enter_group(&mut self, id: NodeId) {
         let Some(origin) = self.written_as(id) else { return };
         let Some(group) = self.groups.iter().position(|group| group.origin == origin) else { return };
@@ -126,7 +126,7 @@ impl World {
             let before = synced.before.clone();
             let mut log = StoredLog { promised, applied: marked, doubt: unsure, before, frames: view };
             if host.is_some_and(|host| host.is_past) {
-                // What was not applied is given up, whatever it was.
+                // Unapplied frames of a past incarnation are always discarded.
                 let applied = host.map(|host| host.replica.marks().applied).unwrap_or_default();
                 verdict = verdict.and(stored::kept(id, shard, synced, in_flight, &log.frames, applied));
                 kept.push((shard, log.last()));

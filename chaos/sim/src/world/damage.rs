@@ -1,5 +1,5 @@
-//! Bits that flip in what disks have synced, at most on a minority of a shard's replicas at a time; what a damaged replica
-//! asks of placement; and repairs, as `mirror/src/repair.rs` does them.
+//! Simulates disk corruption and its repair. Bits flip in synced data on at most a minority of a shard's replicas at a
+//! time. Damaged replicas query placement and fetch frames from peers, as in production.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -16,17 +16,17 @@ use rand::RngExt as _;
 use super::{At, Event, World};
 use crate::node::Node;
 
-/// A round as it lies on a disk.
+/// The location and header of a round on disk.
 struct Lies {
     file: u64,
     at: u64,
     header: RoundHeader,
 }
 
-/// Flips bits on a disk of the region, with its process ended or not. Whether there was a disk that may be damaged.
+/// Flips bits on a disk in `region`, usually after crashing its process. Returns false if no disk could be damaged.
 pub(super) fn flip_bits(world: &mut World, region: usize) -> bool {
     forget_mended(world);
-    // Of what a lost region had, others may have the only copy: that is two misfortunes.
+    // After a region loss, another region may hold the only replica. Damaging it would be a double fault.
     if world.current.len() < world.groups.len() || !world.lost.is_empty() {
         return false;
     }
@@ -49,7 +49,7 @@ pub(super) fn flip_bits(world: &mut World, region: usize) -> bool {
     let Some(last) = rounds.len().checked_sub(1) else { return false };
     let mut flipped = 0;
     for _ in 0..flips {
-        // Most of what is of interest is near the end.
+        // The most recent rounds are the most interesting to damage.
         let from = if world.chance(60) { last.saturating_sub(4) } else { 0 };
         let round = &rounds[world.rng.random_range(from..=last)];
         let mask = 1u8 << world.rng.random_range(0..8);
@@ -82,8 +82,8 @@ pub(super) fn flip_bits(world: &mut World, region: usize) -> bool {
     true
 }
 
-/// Whether damage at this node, of these shards, leaves each of them a majority that nothing has happened to. A copy alone
-/// in its region may be damaged too: its origin has what it loses.
+/// Returns whether damaging the selected shards on this node leaves each an undamaged majority. A mirror's only replica
+/// may also be damaged, because its origin has the data.
 fn may_damage(world: &World, id: NodeId, of: impl Fn(ShardId) -> bool) -> bool {
     let home = world.home(id);
     let placed = &world.groups[world.group_of(id)].state;
@@ -96,13 +96,13 @@ fn may_damage(world: &World, id: NodeId, of: impl Fn(ShardId) -> bool) -> bool {
         placed.shard(shard).is_some_and(|row: &ShardRow| {
             leaves_a_majority(&row.members, shard)
                 && row.previous.as_ref().is_none_or(|set| leaves_a_majority(set, shard))
-                // It may be all of the set before it has started again, and know nothing of it.
+                // A learner could become the whole replica set before it restarts and detects the damage.
                 && (shard.origin != home || row.learner != Some(id))
         })
     })
 }
 
-/// A damaged node counts as one no more once a process has started on its disk since, and nothing is damaged or in doubt.
+/// Stops counting a node as damaged once it has restarted and has no damaged frames and no log in doubt.
 pub(super) fn forget_mended(world: &mut World) {
     let nodes = &world.nodes;
     world.damaged.retain(|id, since| {
@@ -111,7 +111,7 @@ pub(super) fn forget_mended(world: &mut World) {
     });
 }
 
-/// As `elections.rs::tell_damaged`: a linearizable read of what placement has begun.
+/// Starts a linearizable read of the latest epoch that placement has started, as a damaged replica does in production.
 pub(super) fn ask_placement(world: &mut World, at: At, shard: ShardId) {
     let group = world.group_of(at.node);
     let Some(host) = world.process(at).and_then(|process| process.hosts.get_mut(&shard)) else { return };
@@ -132,7 +132,8 @@ pub(super) fn ask_placement(world: &mut World, at: At, shard: ShardId) {
     world.after(delay, Event::Begun { at, shard, upto });
 }
 
-/// Placement has answered, if it has: everything up to there is known here.
+/// Handles the result of a placement query. `read_index` is the number of commands to apply first, or `None` if the
+/// query failed.
 pub(super) fn begun(world: &mut World, at: At, shard: ShardId, upto: Option<usize>) {
     world.apply_placement(at.node);
     let Some(host) = world.process(at).and_then(|process| process.hosts.get_mut(&shard)) else { return };
@@ -152,7 +153,7 @@ pub(super) fn begun(world: &mut World, at: At, shard: ShardId, upto: Option<usiz
     }
 }
 
-/// As `Repairs::run`: each range of damaged frames is asked of the other replicas here, then of other regions.
+/// Requests each damaged range from the other local replicas, then from other regions, like the production repair task.
 pub(super) fn look_for_repairs(world: &mut World, at: At) {
     let Some(process) = world.process(at) else { return };
     let mut ranges = Vec::new();
@@ -177,7 +178,8 @@ pub(super) fn look_for_repairs(world: &mut World, at: At) {
     world.after(delay, Event::Repair(at));
 }
 
-/// As `serve.rs::repair_sources`: the shard's other replicas here, the other nodes here, those of its origin, and the rest.
+/// Returns repair sources in production order: the shard's other local replicas, other local nodes, the origin's nodes,
+/// then the rest.
 fn repair_sources(world: &World, id: NodeId, shard: ShardId) -> VecDeque<NodeId> {
     let Some(node) = world.nodes.get(&id) else { return VecDeque::new() };
     let voters = node.placement.shard(shard).map(|row| row.voters()).unwrap_or_default();
@@ -200,8 +202,8 @@ fn ask_for_repair(world: &mut World, at: At, sources: VecDeque<NodeId>, range: B
     world.after(delay, Event::RepairFrom(at, sources, range));
 }
 
-/// What the first of the sources holds in the place of the range, as a link gives it out: what is applied, after the same
-/// chain. If that is no help, the next one is asked.
+/// Fetches the range from the first source, which serves only applied frames with a matching chain hash. Tries the next
+/// source on failure.
 pub(super) fn repair_from(
     world: &mut World,
     at: At,
@@ -243,8 +245,8 @@ fn prove(source: &crate::node::Process, range: &DamagedRange) -> Option<Proven> 
     }
 }
 
-/// The rounds of a disk that may be damaged: those that the header of a later one proves to have been synced. Of the last one
-/// nobody can tell damage from a write that was cut off.
+/// Returns the rounds that may be damaged: those that a later round's header proves were synced. Damage in the last
+/// round is indistinguishable from a torn write.
 fn lie(node: &Node) -> Vec<Lies> {
     let Ok(DiskIdentity { secret, .. }) = DiskIdentity::read(&node.disk) else { return Vec::new() };
     let running = node.process.as_ref().map(|process| process.volume.next_round() - 1);
@@ -264,7 +266,7 @@ fn lie(node: &Node) -> Vec<Lies> {
     rounds
 }
 
-/// Where payloads of these shards lie in a round, and how long they are.
+/// Returns the file offset and length of each payload of `shards` in a round.
 fn payloads(node: &Node, round: &Lies, of: &BTreeSet<ShardId>) -> Vec<(u64, u64)> {
     let Some(bytes) = node.disk.contents(&file_name(round.file)) else { return Vec::new() };
     let from = round.at as usize + ROUND_HEADER_BYTES;

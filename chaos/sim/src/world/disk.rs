@@ -1,4 +1,4 @@
-//! Rounds of the volumes, as the writer's thread writes them, and flushes of the indexes.
+//! Simulates the volume writer's rounds and index flushes.
 
 use meridian_shard::{Input, LogPoint};
 use meridian_storage::{Entry, WriteError};
@@ -10,7 +10,7 @@ use crate::check::{Law, doubt, stored};
 use crate::queue::Synced;
 
 impl World {
-    /// Something may be queued: the writer looks.
+    /// Schedules a round if writes are queued and none is in progress.
     pub(super) fn wake_disk(&mut self, at: At) {
         let Some(process) = self.process(at) else { return };
         if process.queue.is_idle() || process.queue.is_writing() || process.round_due {
@@ -39,15 +39,15 @@ impl World {
         let written = if round.is_empty() { Ok(Vec::new()) } else { process.volume.write_round(&round) };
         let places = match written {
             Ok(places) => places,
-            // What is tidied up on a full disk may be the operation that it goes with.
+            // The injected crash may hit during the cleanup after a full disk.
             Err(_) if node.disk.crashed() => return self.crash(at.node, true),
             Err(WriteError::Fatal(_)) => {
-                // Injected; nothing else fails here. An fsync that fails ends the process.
+                // Only an injected fault fails here. A failed fsync stops the process.
                 self.met.met("fault: the disk fails");
                 return self.crash(at.node, true);
             }
             Err(WriteError::NoSpace) if node.full => {
-                // The writer tries again until there is room.
+                // The writer retries until there is space.
                 self.met.met("disk: a round waits for room");
                 return self.after(100_000, Event::RoundEnds(at));
             }
@@ -101,7 +101,7 @@ impl World {
         self.wake_disk(at);
     }
 
-    /// What a shard's submission came to, as `task.rs::on_synced`.
+    /// Delivers a completed submission to its shard, as the shard task does.
     pub(super) fn synced(&mut self, at: At, shard: ShardId, synced: Synced) {
         if let Synced::Settled(places) = synced {
             return dropping::stored_again(self, at, shard, &places);
@@ -156,7 +156,7 @@ impl World {
         self.after(delay, Event::FlushIndex(at));
     }
 
-    /// With what the next start may pass of the volume. Whether it is durable now.
+    /// Saves the volume's replay point in the index and flushes the index. Returns whether that succeeded.
     pub(super) fn make_index_durable(&mut self, at: At) -> bool {
         let Some(process) = self.process(at) else { return false };
         let is_damaged = !process.reader.quarantine().first_of_each().is_empty();
@@ -167,7 +167,7 @@ impl World {
         is_durable
     }
 
-    /// As the thread that makes files ahead.
+    /// Preallocates volume files, as the production background thread does.
     fn prepare(&mut self, at: At) {
         let Some(process) = self.process(at) else { return };
         let prepared = process.volume.prepare();
@@ -179,7 +179,7 @@ impl World {
         }
     }
 
-    /// There is room again.
+    /// Ends a disk-full fault.
     pub(super) fn disk_freed(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.full = false;
@@ -189,7 +189,7 @@ impl World {
         }
     }
 
-    /// How far a node's disk has a log.
+    /// Returns the last seq of `shard` that is synced on a node's disk.
     pub(super) fn stored_end(&self, id: NodeId, shard: ShardId) -> meridian_types::Seq {
         self.nodes
             .get(&id)

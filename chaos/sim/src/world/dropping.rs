@@ -1,5 +1,7 @@
-//! What is not kept any more, and the files that held it: what `host.rs::drop_once` and `shard/src/dropping.rs` do, a step at a time. What is kept,
-//! what becomes of a file's frames, and what is released are the real code's decisions; which files are settled is chance here.
+//! Simulates retention one step at a time: trims lanes, then settles and releases files.
+//!
+//! Production code decides what is retained, where a file's frames go and which files are released. The simulation
+//! chooses which files to settle.
 
 use meridian_shard::{Keeping, ReadError};
 use meridian_storage::{Place, WriteError};
@@ -9,10 +11,10 @@ use meridian_types::{Cursor, Lane, Offset, Seq, ShardId};
 use super::{At, Event, World};
 use crate::check::Law;
 
-/// Files that are settled in one pass, at most.
+/// Maximum number of files settled in one pass.
 const AT_ONCE: usize = 4;
 
-/// Trims all lanes, and chooses files.
+/// Trims all lanes and chooses the files to settle.
 pub(super) fn drop_events(world: &mut World, at: At) {
     if !world.calm && world.chance(2) {
         trim_by_hand(world);
@@ -41,7 +43,7 @@ pub(super) fn drop_events(world: &mut World, at: At) {
     }
 }
 
-/// An operator trims the stream, anywhere.
+/// Simulates an operator trimming the stream at random offsets.
 fn trim_by_hand(world: &mut World) {
     let lanes: Vec<(Lane, Offset)> = world.laws.kept.lanes().collect();
     let Some((Lane { stream, .. }, _)) = lanes.first() else { return };
@@ -81,7 +83,7 @@ fn trim_lanes(world: &mut World, at: At, keeping: &Keeping) -> Result<(), ReadEr
     Ok(())
 }
 
-/// Has the next frames stored again that live in a file which is to go.
+/// Queues a rewrite of the next live frames in a file that is being settled.
 pub(super) fn settle(world: &mut World, at: At) {
     let Some(process) = world.process(at) else { return };
     match process.settler.next(&process.index, &process.volume) {
@@ -103,7 +105,7 @@ pub(super) fn settle(world: &mut World, at: At) {
     }
 }
 
-/// They are synced.
+/// Updates the index once the rewritten frames are synced.
 pub(super) fn stored_again(world: &mut World, at: At, shard: ShardId, places: &[Option<Place>]) {
     let now = world.clock(at.node);
     let Some(process) = world.process(at) else { return };
@@ -117,7 +119,7 @@ pub(super) fn stored_again(world: &mut World, at: At, shard: ShardId, places: &[
     world.after(delay, Event::Settle(at));
 }
 
-/// Lets the files go that are settled.
+/// Releases the settled files.
 pub(super) fn release(world: &mut World, at: At) {
     let is_early = mutant::is(Mutant::ReleasedTooEarly);
     if !is_early && !world.make_index_durable(at) {
@@ -148,7 +150,7 @@ pub(super) fn release(world: &mut World, at: At) {
         world.trace.line(world.now, format_args!("{} releases {gone:?} of {empty:?}", at.node));
     }
     process.settler.empty = empty.into_iter().filter(|(file, _)| !gone.contains(file)).collect();
-    // So that the next start begins behind what is gone.
+    // Flush again, so that the next startup replays from after the released files.
     if !is_early && !gone.is_empty() && !world.make_index_durable(at) {
         return;
     }
@@ -156,7 +158,7 @@ pub(super) fn release(world: &mut World, at: At) {
     world.after(grace, Event::Remove(at, gone));
 }
 
-/// Nobody reads them any more.
+/// Deletes released files after their grace period.
 pub(super) fn remove_files(world: &mut World, at: At, files: &[u64]) {
     let Some(node) = world.nodes.get_mut(&at.node) else { return };
     let Some(process) = node.process.as_mut().filter(|process| process.life == at.life) else { return };

@@ -1,4 +1,4 @@
-//! All that can happen in a history, on one screen.
+//! The events that the scheduler can run.
 
 use std::collections::VecDeque;
 
@@ -10,14 +10,14 @@ use meridian_types::{Boot, LeaderEpoch, NodeId, Seq, ShardId};
 
 use crate::queue::Synced;
 
-/// A process of a node.
+/// Identifies one run of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct At {
     pub node: NodeId,
     pub life: u64,
 }
 
-/// What nodes of a region say to each other.
+/// A message between nodes of one region.
 #[derive(Clone, Debug)]
 pub enum Packet {
     Replica(ShardId, Message),
@@ -27,7 +27,7 @@ pub enum Packet {
     Tell(Vec<driver::Election>),
 }
 
-/// What a source says on a link.
+/// A message from a source to a mirror.
 #[derive(Clone, Debug)]
 pub enum Reply {
     Feed(FeedEffect),
@@ -35,7 +35,7 @@ pub enum Reply {
     Pong,
 }
 
-/// What happens.
+/// A scheduled simulation event.
 #[derive(Clone, Debug)]
 pub enum Event {
     RoundBegins(At),
@@ -87,7 +87,7 @@ pub enum Event {
 }
 
 impl Event {
-    /// The node that must run for it to happen; while it stands still, this waits.
+    /// Returns the node on which the event runs. The event is delayed while that node is paused.
     pub fn node(&self) -> Option<NodeId> {
         match self {
             Self::RoundBegins(at)

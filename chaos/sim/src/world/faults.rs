@@ -1,4 +1,4 @@
-//! What goes wrong, and what operators do meanwhile.
+//! Injects faults and operator actions.
 
 use meridian_metadata::placement::Change;
 use meridian_metadata::reconcile::check_removal;
@@ -12,7 +12,7 @@ use super::{Event, World, damage, restore};
 use crate::node::Node;
 use crate::swarm::Weights;
 
-/// A fault.
+/// A kind of fault or operator action.
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     Crash,
@@ -95,7 +95,7 @@ impl World {
         }
     }
 
-    /// Whether it could happen.
+    /// Injects a fault in a random region. Returns false if it was not applicable.
     fn inject(&mut self, kind: Kind) -> bool {
         let region = self.rng.random_range(0..self.swarm.regions);
         let up: Vec<NodeId> = self.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
@@ -156,7 +156,7 @@ impl World {
             Kind::Depose => return self.depose(self.current[region]),
             Kind::SlowDisk => {
                 self.met.met("fault: slow disk");
-                // Its process stands still, as one that waits for its disk.
+                // Pause the process, as if it were blocked on its disk.
                 let until = self.now + self.some(400_000);
                 self.freeze(one, until);
             }
@@ -194,7 +194,7 @@ impl World {
                 ("fault: isolated", 3_000_000)
             }
             Kind::Split => {
-                // Two halves, or each pair by itself: then some see both sides.
+                // Split into two halves, or cut pairs independently so that some nodes reach both sides.
                 let halves = self.chance(50);
                 let half: Vec<NodeId> = ours.iter().copied().filter(|_| self.chance(50)).collect();
                 for a in ours {
@@ -234,7 +234,8 @@ impl World {
     fn operate(&mut self, kind: Kind, region: usize, one: NodeId) -> bool {
         let group = self.current[region];
         if self.lost.contains_key(&region) || self.past.unheard.contains(&region) {
-            // What nobody knows of may be left out of a set: a limit in docs/internals/placement.md.
+            // A replica that placement does not know about could be dropped from its set. See the limits in
+            // docs/internals/placement.md.
             return false;
         }
         match kind {
@@ -248,7 +249,7 @@ impl World {
                 }
                 true
             }
-            // A set that shrinks to a damaged replica leaves nobody to repair it: the same.
+            // Shrinking a set to a damaged replica would leave no source for repair, which is also a documented limit.
             Kind::Replicate if self.damaged.keys().any(|id| Self::region_of(*id) == region) => false,
             Kind::Replicate => {
                 self.met.met("operator: set replication");
@@ -269,7 +270,8 @@ impl World {
                     .map(|node| node.id)
                     .collect();
                 let Some(node) = self.pick(&drained) else { return false };
-                // The check of `region/wishes.rs`. Its exception for a lost node does not apply: this node comes back.
+                // Apply the production removal check. Its exception for lost nodes does not apply, because this node
+                // comes back.
                 if check_removal(&self.groups[group].holders, &self.groups[group].state, node).is_err() {
                     return false;
                 }
@@ -280,7 +282,7 @@ impl World {
         }
     }
 
-    /// No room for another volume file, for a while.
+    /// Temporarily leaves no space for another volume file.
     fn fill_disk(&mut self, id: NodeId) {
         let while_full = 200_000 + self.some(4_000_000);
         if let Some(node) = self.nodes.get_mut(&id) {
@@ -308,7 +310,7 @@ impl World {
         let ids: Vec<NodeId> = view.placement.nodes().map(|(id, _)| id).collect();
         let Some((shard, members)) = self.pick(&rows) else { return false };
         if shard.origin.is_past(self.groups[group].origin) {
-            // As `region/wishes.rs` refuses it.
+            // Production rejects moving a past incarnation's shard.
             return false;
         }
         let free: Vec<NodeId> = ids.into_iter().filter(|id| !members.contains(id)).collect();
@@ -335,7 +337,7 @@ impl World {
         true
     }
 
-    /// A node that leads something of its own region, or of another.
+    /// Picks a node in `region` that leads an origin shard or a mirror.
     pub(super) fn leader_in(&mut self, region: usize) -> Option<NodeId> {
         let leads = |home: Home| {
             let nodes = self.nodes.values().filter(|node| node.region == region);
@@ -366,7 +368,7 @@ impl World {
         self.after(for_so_long, Event::Mend(ways));
     }
 
-    /// Opens ways again; what stood is gone, for it stood too long.
+    /// Heals network cuts and resets the affected connections, which would have timed out.
     pub(super) fn mend(&mut self, ways: &[(NodeId, NodeId)]) {
         let mut pairs = Vec::new();
         for (from, to) in ways {
@@ -380,7 +382,7 @@ impl World {
         }
     }
 
-    /// A crash at the worst moment: just after a promise, or an election.
+    /// May pause, isolate or crash a node at the worst moment: just after a promise or an election.
     pub(super) fn ambush(&mut self, id: NodeId) {
         let percent = self.swarm.ambush;
         if !self.calm && percent > 0 && self.chance(percent) && self.now > 1_500_000 {
@@ -400,7 +402,7 @@ impl World {
                     let ways = others.iter().flat_map(|other| [(id, *other), (*other, id)]).collect();
                     self.cut_ways(ways, 1_500_000);
                 }
-                // In the middle of something: the disk goes with its next operations.
+                // Crash the disk during one of its next operations.
                 _ => {
                     if let Some(node) = self.nodes.get(&id) {
                         node.disk.crash_at(node.disk.ops() + 1 + delay % 6);

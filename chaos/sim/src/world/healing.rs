@@ -1,4 +1,4 @@
-//! The end of a history: all faults end, everything gets well, and what is there is read once more from every disk.
+//! The end of a history: stops all faults, waits for the cluster to converge, and verifies every disk.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use meridian_types::{Lane, NodeId, Offset, Seq, ShardId};
 use super::{Event, World, restore};
 use crate::check::{Law, incarnations, kept_rows, same_bytes};
 
-/// No more faults: what is down comes back, what is cut is mended.
+/// Stops injecting faults, restarts every node and heals the network.
 pub(super) fn heal(world: &mut World) {
     world.calm = true;
     world.doomed.clear();
@@ -19,7 +19,7 @@ pub(super) fn heal(world: &mut World) {
         node.frozen_until = world.now;
         node.full = false;
         node.disk.set_capacity(u64::MAX);
-        // What waits in ambush goes off now: the node starts with a sound disk.
+        // Restart the node, so that any pending injected disk crash is cleared.
         if node.is_up() {
             world.crash(*id, false);
         }
@@ -38,7 +38,7 @@ pub(super) fn heal(world: &mut World) {
     }
 }
 
-/// What is not well yet.
+/// Describes everything that has not recovered yet.
 pub(super) fn missing(world: &World) -> Vec<String> {
     let mut missing = Vec::new();
     if world.clients.open() > 0 {
@@ -66,7 +66,8 @@ fn lacks(world: &World, region: usize, shard: ShardId) -> Option<String> {
     };
     let Some(row) = view.placement.shard(shard) else { return Some("it is not placed".into()) };
     let Some(elected) = row.leader() else { return Some(format!("nobody is elected in {}", row.begun)) };
-    // A set that has shrunk to damaged replicas, with nobody elsewhere: a limit in docs/internals/placement.md.
+    // A set that shrank to damaged replicas cannot be repaired without another region. See the limits in
+    // docs/internals/placement.md.
     let damaged = |id: &NodeId| {
         let process = world.nodes.get(id).and_then(|node| node.process.as_ref());
         process.map_or(0, |process| process.reader.quarantine().counts(shard).0)
@@ -105,7 +106,7 @@ fn lacks(world: &World, region: usize, shard: ShardId) -> Option<String> {
         if *id != elected.node && host.replica.follows() != Some((elected.node, elected.epoch)) {
             return Some(format!("node {id} does not follow"));
         }
-        // Of the past a copy may hold more, which nobody had applied.
+        // For a past incarnation, a replica may hold extra frames that no node applied.
         let is_past = shard.origin != world.origin(usize::from(shard.origin.region.0) - 1);
         if marks.applied != end || (marks.appended != end && !is_past) {
             return Some(format!("node {id} is at {marks:?} of {end}"));
@@ -114,7 +115,7 @@ fn lacks(world: &World, region: usize, shard: ShardId) -> Option<String> {
     None
 }
 
-/// Every replica and copy holds what is committed, byte for byte, as its disk has it.
+/// Checks that the disk of every replica and mirror holds the committed log, byte for byte.
 pub(super) fn last_checks(world: &mut World) {
     let (mut frames, mut kept) = (0, 0);
     for region in 0..world.swarm.regions {
@@ -175,7 +176,7 @@ fn read_all(world: &World, id: NodeId, shard: ShardId) -> Result<Vec<meridian_st
     }
 }
 
-/// What a shard's lanes keep everywhere can be read here, to where the shard ends.
+/// Checks that a node can read every event of `shard` that all regions retain.
 fn reads_what_is_kept(world: &World, id: NodeId, shard: ShardId) -> Result<(), String> {
     let process = world.nodes.get(&id).and_then(|node| node.process.as_ref()).ok_or("it is down")?;
     let committed = world.laws.truth.between(shard, Seq(1), restore::end_of(world, shard));

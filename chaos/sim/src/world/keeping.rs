@@ -1,4 +1,4 @@
-//! Rows that logs keep: leaders write some now and then, and whoever has applied them is asked for what it has.
+//! Writes random key-value rows to logs, and checks them on the replicas that applied them.
 
 use bytes::Bytes;
 use meridian_shard::{Input, Keep, RequestId};
@@ -9,12 +9,12 @@ use rand::RngExt as _;
 use super::{At, World};
 use crate::check::Law;
 
-/// So few that most frames are dead soon.
+/// Number of distinct keys. Small, so that most frames are soon superseded.
 const KEYS: u8 = 6;
-/// In a frame, at most.
+/// Maximum number of rows in a frame.
 const ROWS: u64 = 3;
 
-/// Whoever leads a shard has its log keep rows.
+/// Writes random rows through a random shard's leader.
 pub(super) fn keep(world: &mut World) -> Option<()> {
     let (at, shard) = world.some_leader()?;
     let number = world.number();
@@ -22,7 +22,7 @@ pub(super) fn keep(world: &mut World) -> Option<()> {
     let mut rows = Vec::new();
     for _ in 0..count {
         let key = vec![world.rng.random_range(0..KEYS)].into();
-        // That one is gone is a row too.
+        // An empty value is a tombstone.
         let value = if world.chance(20) { Bytes::new() } else { number.to_string().into() };
         rows.push(KeptRow { key, value });
     }
@@ -35,7 +35,7 @@ pub(super) fn keep(world: &mut World) -> Option<()> {
     Some(())
 }
 
-/// Holds the rows that a node has of a shard against what its log said up to there.
+/// Checks a node's rows for `shard` against the log up to its applied mark.
 pub(super) fn look_at_rows(world: &mut World, at: At, shard: ShardId) {
     let Some(process) = world.process(at) else { return };
     let has_dropped = process.hosts.get(&shard).is_some_and(|host| host.has_dropped);

@@ -1,4 +1,4 @@
-//! The copy's end of links: what `mirror/src/links.rs` does around the real core.
+//! Simulates the mirror's end of links: the I/O that production performs around the link core.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ use super::{At, Event, Reply, World, names, skipping};
 use crate::check::Law;
 use crate::node::Session;
 
-/// Read and pushed at a time, and the largest frame: so little that links of little credit read two shards at once.
+/// Bytes read and pushed at a time. This and `MAX_FRAME_BYTES` are small, so that a link with little credit still reads
+/// two shards at once.
 const CHUNK_BYTES: u64 = 4_000;
 const LARGEST_BYTES: u64 = 8_000;
 
@@ -25,9 +26,9 @@ const LARGEST_BYTES: u64 = 8_000;
 pub struct Connection {
     pub sink: At,
     pub source: At,
-    /// Which of the link's it is.
+    /// Identifies the connection within its link.
     pub id: ConnectionId,
-    /// When the last message of each direction arrives: it keeps their order.
+    /// Arrival time of the last message in each direction, which keeps messages in order.
     pub arrivals: [u64; 2],
 }
 
@@ -54,7 +55,7 @@ impl World {
             return;
         }
         let Some(source) = ids.get(link.attempts as usize % ids.len().max(1)).copied() else {
-            // Nobody is left there; others may come.
+            // The region has no nodes left, but new ones may be added.
             return self.after(200_000, Event::LinkConnect(at, region));
         };
         link.attempts = link.attempts.wrapping_add(1);
@@ -64,7 +65,7 @@ impl World {
         }
     }
 
-    /// An attempt at one more connection comes to something, or to nothing.
+    /// Completes an attempt to open an additional connection, unless it was superseded.
     pub(super) fn open_another(&mut self, at: At, region: usize, node: NodeId, attempt: u64) {
         let Some(link) = self.process(at).and_then(|process| process.links.get_mut(&region)) else { return };
         if link.opening.get(&node) != Some(&attempt) {
@@ -78,7 +79,7 @@ impl World {
         }
     }
 
-    /// Whether the source can be reached.
+    /// Connects to `source`. Returns false if it is unreachable.
     fn connect(&mut self, at: At, region: usize, id: ConnectionId, source: NodeId) -> bool {
         let open = self.network.is_connected(at.node, source);
         let Some(there) = self.here(source).filter(|_| open) else { return false };
@@ -114,7 +115,7 @@ impl World {
         self.link(sink, region, ConnectionsInput::Connected(id));
     }
 
-    /// A step of a link's core, and its effects.
+    /// Steps a link's core and executes its effects.
     pub(super) fn link(&mut self, at: At, region: usize, input: ConnectionsInput) {
         let now = self.clock(at.node);
         let Some(link) = self.process(at).and_then(|process| process.links.get_mut(&region)) else { return };
@@ -182,7 +183,7 @@ impl World {
         }
     }
 
-    /// The link has given it up itself.
+    /// Closes an additional connection at the link's own request.
     fn close_another(&mut self, at: At, region: usize, node: NodeId) {
         let Some(link) = self.process(at).and_then(|process| process.links.get_mut(&region)) else { return };
         link.opening.remove(&node);
@@ -198,14 +199,14 @@ impl World {
         Some(it)
     }
 
-    /// `way` 0: to the source; 1: to the copy.
+    /// Sends a message on a link. `direction` is 0 towards the source and 1 towards the mirror.
     pub(super) fn send_on_link(&mut self, connection: u64, way: usize, what: Result<Reply, LinkEffect>) {
         let delay = 100 + self.some(self.swarm.wan);
         let time = self.now + delay;
         let Some(it) = self.connections.get_mut(&connection) else { return };
         let (from, to) = if way == 0 { (it.sink, it.source) } else { (it.source, it.sink) };
         if !self.network.is_open(from.node, to.node) {
-            // It goes nowhere, and nobody is told: the watchdog's case.
+            // Drop the message silently. The link's watchdog must detect this.
             self.met.met("link: swallowed");
             return;
         }
@@ -253,7 +254,7 @@ impl World {
         self.link(at, region, ConnectionsInput::Heard(id, input));
     }
 
-    /// A link's connection ends; the copy's end learns of it and connects anew.
+    /// Closes a link's connection and notifies the mirror, which reconnects.
     pub(super) fn end_link(&mut self, connection: u64) {
         let Some(it) = self.forget_connection(connection) else { return };
         let region = Self::region_of(it.source.node);
@@ -287,7 +288,7 @@ impl World {
         }
     }
 
-    /// The link that feeds a copy is about to be told how that is.
+    /// Schedules a report of a mirror's progress to the link that feeds it.
     pub(super) fn show_soon(&mut self, at: At, shard: ShardId) {
         let Some(host) = self.process(at).and_then(|process| process.hosts.get_mut(&shard)) else { return };
         if host.home == Home::Copy && !host.showing {
@@ -299,7 +300,7 @@ impl World {
 
     pub(super) fn show_copy(&mut self, at: At, shard: ShardId) {
         let Some(node) = self.nodes.get(&at.node) else { return };
-        // As `serve.rs::look_for_copies`.
+        // Find the links that carry this shard, as a production node does.
         let others = (0..self.swarm.regions).filter(|region| *region != node.region);
         let carries = |region: usize| {
             let carried = node.catalog.carried_from(region_id(region));

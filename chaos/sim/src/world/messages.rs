@@ -1,4 +1,4 @@
-//! The network within a region: messages that take their time, come twice, or are lost with their connection.
+//! Simulates messages within a region, which can be delayed, duplicated, or lost with their connection.
 
 use meridian_metadata::driver::Input as DriverInput;
 use meridian_shard::behind::Sender;
@@ -12,10 +12,10 @@ use crate::network::pair;
 
 impl World {
     pub(super) fn send(&mut self, from: NodeId, to: NodeId, packet: Packet) {
-        // To whatever process is there when it arrives; a connection ends with the process at either end.
+        // Address the running process. The connection closes if either process stops.
         let Some(at) = self.here(to) else { return };
         if self.home(from) != self.home(to) {
-            // As `PeerHello::check_neighbour`.
+            // The production peer handshake rejects a process of another incarnation.
             return self.met.met("network: another incarnation's process is refused");
         }
         if !self.network.is_open(from, to) || self.network.down.contains(&pair(from, to)) {
@@ -27,7 +27,7 @@ impl World {
         let fed = matches!(packet, Packet::Replica(_, Message::Frames { .. } | Message::Committed { .. }));
         let time = self.network.arrival(from, to, self.now + delay, reorder, fed);
         let connection = self.network.connection(from, to);
-        // A report may come again when much has happened since: epochs later it must count for nothing.
+        // A duplicate flush report may arrive several epochs later, and must then be ignored.
         let report = matches!(packet, Packet::Replica(_, Message::Flushed { .. }));
         if self.swarm.double && from != to && self.chance(if report { 6 } else { 2 }) {
             self.met.met("network: doubled");
@@ -87,7 +87,8 @@ impl World {
         }
     }
 
-    /// [`Mutant::FencedCounts`] and [`Mutant::FencedReports`]: the promise is written, and the replica does not hear of it.
+    /// Implements [`Mutant::FencedCounts`] and [`Mutant::FencedReports`]: writes the promise without telling the
+    /// replica.
     fn heeds_no_fence(&mut self, at: At, shard: ShardId, epoch: LeaderEpoch) -> bool {
         let Some(process) = self.process(at) else { return false };
         let boot = process.boot;
@@ -114,7 +115,7 @@ impl World {
         let host = process.ensure(to.node, shard, home);
         let (wanted, is_copy) = (host.replica.must_look_up(&message), host.home == Home::Copy);
         let held = wanted.and_then(|(seq, epoch)| match &message {
-            // As `task.rs::look_up`: nobody can compare it any more.
+            // As in the shard task: the frame was deleted, so it can no longer be compared.
             Message::Probe { at, applied, .. } if process.reader.is_dropped(shard, seq).unwrap_or(false) => {
                 Some(if *applied || is_copy { *at } else { LogPoint::START })
             }
@@ -124,7 +125,7 @@ impl World {
             self.met.met("replica: looked up below the applied mark");
         }
         if wanted.is_some() && held.is_none() {
-            // As `task.rs::look_up`: it cannot be read now, and is asked again once it may have been repaired.
+            // As in the shard task: the frame is unreadable, so retry after a possible repair.
             self.met.met("replica: what it looked up is damaged");
             let message = Box::new(message);
             return self.after(1_000_000, Event::Said { from, to, shard, message });
@@ -143,7 +144,7 @@ impl World {
         self.step(to.node, shard, Input::From { node: from, message, held });
     }
 
-    /// The connection of a pair ends; if both ways are open a new one follows.
+    /// Closes a pair's connection. A new one opens if both directions are open.
     pub(super) fn reset(&mut self, a: NodeId, b: NodeId) {
         let connection = self.network.reset(a, b);
         self.end_links_between(a, b);
@@ -180,7 +181,7 @@ impl World {
         }
     }
 
-    /// Sends a follower what its leader has and it was not sent.
+    /// Sends a follower the frames or committed mark that it has not been sent yet.
     pub(super) fn pump(&mut self, at: At, shard: ShardId, to: NodeId) {
         let batch = self.swarm.batch;
         let connection = self.network.connection(at.node, to);
@@ -200,7 +201,7 @@ impl World {
             let damaged = quarantine.first_from(shard, next);
             frames.retain(|frame| damaged.is_none_or(|damaged| frame.header.seq < damaged));
             if frames.is_empty() {
-                // As `feeds.rs`: it is tried again, and may have been repaired.
+                // As in production: retry later, when the frame may have been repaired.
                 let host = process.hosts.get_mut(&shard);
                 if let Some(pump) = host.and_then(|host| host.pumps.get_mut(&to)) {
                     pump.awake = true;
@@ -232,7 +233,7 @@ impl World {
         }
     }
 
-    /// After a step of a leader.
+    /// Schedules every follower feed that has something to send after a leader's step.
     pub(super) fn wake_pumps(&mut self, at: At, shard: ShardId) {
         let Some(host) = self.process(at).and_then(|process| process.hosts.get(&shard)) else { return };
         let (end, committed) = (host.replica.end().seq, host.replica.marks().committed);
@@ -244,7 +245,7 @@ impl World {
     }
 }
 
-/// The leadership in which it is said.
+/// Returns the leader epoch in which a message was sent.
 pub(super) fn epoch_of(message: &Message) -> Option<LeaderEpoch> {
     match message {
         Message::Leads { epoch }

@@ -1,8 +1,8 @@
-//! A history: one scheduler, one thread, one seed.
+//! The simulated cluster, which runs one history from one seed on a single-threaded scheduler.
 //!
-//! Real are the cores, the volume, the index and the machines. Simulated are time, the network, disks, the tasks that
-//! execute effects (in the order of `shard/src/task.rs`), and Raft, as an order of commands that everybody learns of
-//! sooner or later.
+//! The cores, volume, index and state machines are production code. Time, the network, disks and the tasks that execute
+//! effects (in the same order as the shard task) are simulated. Raft is modelled as a sequence of commands that every
+//! node eventually applies.
 
 mod catalog;
 mod catalog_rows;
@@ -50,46 +50,46 @@ use links::Connection;
 use placement::Group;
 use restore::Past;
 
-/// The clocks' zero in milliseconds, so that they can jump back.
+/// Initial wall-clock time in milliseconds. Large enough for clocks to jump back.
 const EPOCH: u64 = 10_000_000_000;
-/// How long all may take to get well, in µs.
+/// Time allowed for recovery after faults stop, in µs.
 const HEALING: u64 = 120_000_000;
 
-/// A history under way.
+/// The state of a running history.
 pub struct World {
     pub seed: u64,
     pub rng: Rng,
     pub swarm: Swarm,
-    /// What is kept; none: everything.
+    /// Retention settings, or `None` if everything is retained.
     retention: Option<Retention>,
-    /// In µs.
+    /// Simulated time in µs.
     pub now: u64,
     events: BTreeMap<(u64, u64), Event>,
     next_event: u64,
     pub nodes: BTreeMap<NodeId, Node>,
     pub groups: Vec<Group>,
-    /// The newest group of each region.
+    /// Index of each region's newest placement group.
     pub current: Vec<usize>,
     pub catalog: CatalogLog,
-    /// Regions that have lost a majority of their disks for good, and were not restored since, with the disks that went.
+    /// Regions that permanently lost a majority of their disks and are not yet restored, with the lost nodes.
     lost: BTreeMap<usize, Vec<NodeId>>,
-    /// Regions that are about to, with a node that is spared: nobody is answered there any more.
+    /// Regions about to lose their disks, each with an optional node to spare. Their clients receive no more responses.
     doomed: BTreeMap<usize, Option<NodeId>>,
-    /// What disks that are gone for good had synced.
+    /// Logs that were synced on permanently lost disks.
     graves: BTreeMap<NodeId, BTreeMap<ShardId, StoredLog>>,
     past: Past,
     pub network: Network,
     connections: BTreeMap<u64, Connection>,
-    /// The set of each leadership in each group.
+    /// Replica set of each leadership, by placement group, shard and epoch.
     sets: BTreeMap<(usize, ShardId, LeaderEpoch), ReplicaSet>,
     pub clients: Clients,
     pub laws: Laws,
-    /// Nodes whose disk was damaged and is not made good yet, and the last number given before.
+    /// Nodes with unrepaired disk damage, each with the last ID allocated before the damage.
     damaged: BTreeMap<NodeId, u64>,
     pub trace: Trace,
     pub met: Coverage,
     next_number: u64,
-    /// No more faults.
+    /// Whether fault injection has stopped.
     pub calm: bool,
     pub faults: u64,
     pub operations: u64,
@@ -97,11 +97,12 @@ pub struct World {
 }
 
 impl World {
-    /// A world before its first event.
+    /// Creates a cluster and schedules its first events.
     pub fn new(seed: u64, keep_trace: bool) -> Self {
         let mut rng = Rng::seed_from_u64(seed);
         let swarm = Swarm::draw(&mut rng);
-        // Nobody can repair what is damaged in one place and dropped in all others.
+        // Retention and bit flips are exclusive: a frame damaged on one node and deleted on all others cannot be
+        // repaired.
         let retention = (swarm.weights.flip == 0).then(|| Retention::draw(seed, swarm.regions));
         let mut world = Self {
             seed,
@@ -154,7 +155,7 @@ impl World {
         world
     }
 
-    /// Runs it to its end: faults, then healing, then the last checks.
+    /// Runs the history: the fault phase, recovery, then the final checks.
     pub fn run(&mut self) {
         let thin = |world: &Self| world.operations < MIN_OPERATIONS || world.faults < MIN_FAULT_COUNT;
         while !self.is_over() && (self.now < self.swarm.chaos || thin(self)) {
@@ -184,7 +185,7 @@ impl World {
         }
     }
 
-    /// A law is broken.
+    /// Returns whether an invariant has been violated.
     pub fn is_over(&self) -> bool {
         self.laws.breach.is_some()
     }
@@ -196,7 +197,7 @@ impl World {
         self.laws.judge(law, verdict);
     }
 
-    /// A number that was never given before.
+    /// Allocates a unique ID.
     fn number(&mut self) -> u64 {
         self.next_number += 1;
         self.next_number
@@ -223,28 +224,28 @@ impl World {
         if of.is_empty() { None } else { Some(of[self.rng.random_range(0..of.len())].clone()) }
     }
 
-    /// Milliseconds that do not jump.
+    /// Returns the monotonic time in milliseconds.
     fn steady(&self) -> Timestamp {
         Timestamp(self.now / 1000)
     }
 
-    /// What a node's clock says.
+    /// Returns a node's wall-clock time, including its skew.
     fn clock(&self, id: NodeId) -> Timestamp {
         let skew = self.nodes.get(&id).map_or(0, |node| node.skew);
         Timestamp((EPOCH + self.now / 1000).saturating_add_signed(skew))
     }
 
-    /// What a region writes as, as whoever knows all knows it.
+    /// Returns a region's current origin, which its nodes may not know yet.
     fn origin(&self, region: usize) -> Origin {
         self.groups[self.current[region]].origin
     }
 
-    /// What a node's process writes as.
+    /// Returns the origin under which a node's process writes.
     fn home(&self, id: NodeId) -> Origin {
         self.nodes.get(&id).map(|node| node.home).unwrap_or_default()
     }
 
-    /// What a node's disk has synced, or had when it was lost.
+    /// Returns the log synced on a node's disk, even if the disk has since been lost.
     fn stored(&self, id: NodeId, shard: ShardId) -> Option<&StoredLog> {
         let logs = self.nodes.get(&id).map(|node| &node.stored).or_else(|| self.graves.get(&id))?;
         logs.get(&shard)
@@ -255,7 +256,7 @@ impl World {
     }
 
     fn shards(&self) -> Vec<ShardId> {
-        // Nobody writes as such: so it names all.
+        // No region has the default origin, so this lists every shard.
         self.catalog.state.shards_for(Origin::default())
     }
 
@@ -268,7 +269,7 @@ impl World {
         }
     }
 
-    /// The process, if it still runs.
+    /// Returns the process if it is still running.
     fn process(&mut self, at: At) -> Option<&mut crate::node::Process> {
         self.nodes.get_mut(&at.node)?.process.as_mut().filter(|process| process.life == at.life)
     }

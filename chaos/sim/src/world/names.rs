@@ -1,5 +1,4 @@
-//! What coverage calls the branches of the cores: which role of a replica took which input, which input each of the other
-//! cores took, and what they wanted done.
+//! Coverage labels for the branches of the cores: replica roles, inputs and effects.
 
 use meridian_metadata::driver;
 use meridian_metadata::placement::Change;
@@ -10,10 +9,10 @@ use meridian_storage::{Damage, DamageKind};
 
 use crate::host::Host;
 
-/// A driver that was deposed and does not know it.
+/// Label for an input to a driver that does not know it was deposed.
 pub const DEPOSED: &str = "deposed driver takes something";
 
-/// What a replica is.
+/// Returns the label of a replica's role.
 pub fn role(host: &Host) -> &'static str {
     let replica = &host.replica;
     match (host.home, replica.leads().is_some(), replica.follows().is_some()) {

@@ -1,4 +1,4 @@
-//! Hands the checkers what replicas do, as they do it.
+//! Passes the actions of replicas to the checkers as they happen.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::check::no_hole_no_twin::NoHoleNoTwin;
 use crate::check::{Law, committed_leaves, reads, same_bytes};
 use crate::host::Waiting;
 
-/// A replica is about to append a frame.
+/// Checks a frame that a replica is about to append.
 pub(super) fn appends(world: &mut World, at: At, shard: ShardId, frame: &Frame) {
     let Some(host) = world.process(at).and_then(|process| process.hosts.get(&shard)) else { return };
     let (leads, follows) = (host.replica.leads(), host.replica.follows().map(|(_, epoch)| epoch));
@@ -40,7 +40,7 @@ pub(super) fn appends(world: &mut World, at: At, shard: ShardId, frame: &Frame) 
     }
 }
 
-/// Looks at what a leader counts as flushed elsewhere, and here.
+/// Checks the seqs that a leader counts as flushed on each node, including itself.
 pub(super) fn counts(world: &mut World, at: At, shard: ShardId) {
     let region = World::region_of(at.node);
     let ids: Vec<NodeId> =
@@ -67,10 +67,10 @@ pub(super) fn counts(world: &mut World, at: At, shard: ShardId) {
     }
 }
 
-/// Looks at a replica's committed mark.
+/// Checks a replica's committed mark and extends the reference log.
 pub(super) fn observe(world: &mut World, at: At, shard: ShardId) {
     let Some(host) = world.process(at).and_then(|process| process.hosts.get_mut(&shard)) else { return };
-    // Of a step with several effects some may be to come: what they append is looked at after them.
+    // Some effects of this step may not have run yet. Frames that they append are checked afterwards.
     let committed = host.replica.marks().committed.min(Seq(host.view.len() as u64));
     if committed <= host.seen {
         return;
@@ -82,7 +82,7 @@ pub(super) fn observe(world: &mut World, at: At, shard: ShardId) {
     let index = |seq: Seq| usize::try_from(seq.0 - 1).unwrap_or(usize::MAX);
     let last = host.view.get(index(committed)).cloned();
     let set = host.set.clone();
-    // What a copy goes on behind was committed where it came from, and is not at its others yet.
+    // Frames that a mirror skipped were committed at the source, but its other replicas may not have them yet.
     let is_counted = committed > host.skipped;
     if leads
         && is_counted

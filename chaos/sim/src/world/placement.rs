@@ -1,5 +1,5 @@
-//! A region's placement group: Raft as an order of commands that nodes learn of late, a leader whose driver drives, and
-//! deposed ones that go on for a while.
+//! Simulates a region's placement group. Raft is modelled as a command log that nodes apply with a delay. The leader
+//! runs a driver, and deposed leaders keep running theirs for a while.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,34 +13,34 @@ use super::{At, Event, Packet, World, names};
 use crate::check::Law;
 use crate::node::{CLUSTER, Node, disk_uuid};
 
-/// The most voters of a group.
+/// Maximum number of voters in a group.
 const VOTERS: usize = 5;
 
-/// By past shard: who holds something of it, and how far.
+/// For each shard of a past incarnation, the nodes that hold it and their last seq.
 pub type Holders = BTreeMap<ShardId, BTreeMap<NodeId, Seq>>;
 
-/// A region's group.
+/// The placement group of one incarnation of a region.
 pub struct Group {
     pub region: usize,
-    /// Of which incarnation: it hears no other.
+    /// The group's incarnation. Messages from other incarnations are ignored.
     pub origin: Origin,
     /// Raft's voters.
     pub voters: Vec<NodeId>,
-    /// Who held something of a past shard when the region was restored, and how far.
+    /// Nodes that held shards of past incarnations when the region was restored.
     pub holders: Holders,
-    /// What was ordered.
+    /// Committed commands.
     pub log: Vec<Bytes>,
-    /// What that adds up to.
+    /// State after applying all of `log`.
     pub state: Placement,
-    /// How many of them some node has applied.
+    /// Number of commands that at least one node has applied.
     judged: usize,
-    /// Who leads it, from when on another may.
+    /// The current leader and its leadership ID.
     pub leader: Option<(NodeId, u64)>,
     vacant_until: u64,
     leaderships: BTreeMap<u64, Leadership>,
 }
 
-/// A driver on a node.
+/// A placement driver running on a node.
 struct Leadership {
     node: NodeId,
     driver: Driver,
@@ -48,7 +48,7 @@ struct Leadership {
 }
 
 impl World {
-    /// The first nodes of a region, and their group.
+    /// Creates a region's initial nodes and placement group.
     pub(super) fn found(&mut self, region: usize) {
         let count = self.swarm.nodes[region];
         let nodes: Vec<NodeId> = (1..=count).map(|n| NodeId((region as u32 + 1) * 100 + n)).collect();
@@ -61,7 +61,7 @@ impl World {
         self.current.push(group);
     }
 
-    /// A group that is founded for an incarnation.
+    /// Bootstraps the placement group of an incarnation and returns its index.
     pub(super) fn new_group(
         &mut self,
         region: usize,
@@ -94,12 +94,12 @@ impl World {
         self.groups.len() - 1
     }
 
-    /// The group that a node's process takes part in.
+    /// Returns the index of a node's placement group.
     pub(super) fn group_of(&self, id: NodeId) -> usize {
         self.nodes.get(&id).map_or(0, |node| node.group)
     }
 
-    /// Whether a node and a majority of its group hear each other.
+    /// Returns whether a node is running and connected to a majority of the group's voters.
     pub(super) fn reaches_majority(&self, group: usize, id: NodeId) -> bool {
         let voters = &self.groups[group].voters;
         let up = |other: &NodeId| {
@@ -149,7 +149,7 @@ impl World {
         }
     }
 
-    /// Who votes follows who is of the region, as the leader of a group sees to it.
+    /// Adjusts the voters to match the region's nodes, as the group's leader does in production.
     fn keep_voters(&mut self, group: usize, leader: NodeId) {
         let it = &self.groups[group];
         let region = it.origin.region;
@@ -191,7 +191,7 @@ impl World {
         Config { home: Some(*origin), holders: holders.clone(), ..self.swarm.driver.clone() }
     }
 
-    /// The leader is one no more, and may not know it for a while.
+    /// Deposes the leader, whose driver keeps running for a while. Returns false if there is no leader.
     pub(super) fn depose(&mut self, group: usize) -> bool {
         let vacant = self.now + 100_000 + self.some(500_000);
         let lingers = self.some(1_500_000);
@@ -229,7 +229,7 @@ impl World {
         }
     }
 
-    /// Every driver on a node is told.
+    /// Passes an input to every driver on a node.
     pub(super) fn drive_all_at(&mut self, id: NodeId, input: &Input) {
         let group = self.group_of(id);
         let leaderships: Vec<u64> = self.groups[group]
@@ -274,7 +274,7 @@ impl World {
         }
     }
 
-    /// A proposal is ordered sooner or later, or lost; whoever made it may not hear of it.
+    /// Commits a proposal after a delay, or loses it. The proposer may not learn the outcome.
     pub(super) fn propose(&mut self, group: usize, by: Option<(u64, NodeId, bool)>, changes: Vec<Change>) {
         let command = Command { changes }.to_bytes();
         let well = match by {
@@ -332,7 +332,7 @@ impl World {
             }
         }
         node.applied = end;
-        // The first node to apply a command speaks for all.
+        // Count rejections only on the first node that applies the command.
         for (at, reply) in (from..).zip(replies) {
             if at >= self.groups[group].judged {
                 self.groups[group].judged = at + 1;
@@ -363,7 +363,7 @@ impl World {
         }
     }
 
-    /// A process that starts takes up what its node knows.
+    /// Passes a node's current placement to its newly started process.
     pub(super) fn tell_placement(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get(&id) else { return };
         let rows: Vec<(ShardId, ShardRow)> =
@@ -390,7 +390,7 @@ impl World {
         }
         let full = process.volume.is_full();
         let heartbeat = Heartbeat { node: at.node, boot: process.boot, full, leads };
-        // Whoever this process knows: a survivor may be another incarnation's by now.
+        // Send to every node that this process knows, including survivors that have moved to another incarnation.
         let group = self.group_of(at.node);
         let knows = |node: &&Node| node.group == group || placement.node(node.id).is_some();
         let to: Vec<NodeId> = self.nodes.values().filter(knows).map(|node| node.id).collect();
@@ -401,7 +401,7 @@ impl World {
     }
 }
 
-/// What a node joins with.
+/// Builds a node's join request.
 pub(super) fn join(id: NodeId) -> Join {
     Join {
         node: id,

@@ -1,4 +1,4 @@
-//! Steps of replicas, and the one place where their effects happen: what `shard/src/task.rs` does.
+//! Steps replicas and executes their effects, as the production shard task does.
 
 use meridian_metadata::driver;
 use meridian_metadata::placement::Elected;
@@ -13,7 +13,7 @@ use crate::check::Law;
 use crate::check::{marks, promises};
 use crate::host::{Pump, Unapplied};
 
-/// As `serve.rs` has it.
+/// Delay before an applied mark is written, as in production.
 const MARK_AFTER: u64 = 250_000;
 
 impl World {
@@ -29,7 +29,7 @@ impl World {
         self.met.met(format!("{} takes {}", names::role(host), names::replica_input(&input)));
         let mut effects = Vec::new();
         host.replica.step(input, now, &mut effects);
-        // What the replica has dropped, whether it has its disk do so or not.
+        // Mirror the replica's truncation in the model, whether or not it is also written to disk.
         let new = effects.iter().filter(|effect| matches!(effect, Effect::Append(_))).count() as u64;
         let kept = host.replica.end().seq.0 - new;
         host.view.truncate(usize::try_from(kept).unwrap_or(usize::MAX));
@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    /// What is applied is written down a while later, unless frames take it along.
+    /// Schedules a write of the applied mark, unless new frames carry it first.
     fn mark_later(&mut self, at: At, shard: ShardId) {
         let Some(host) = self.process(at).and_then(|process| process.hosts.get_mut(&shard)) else { return };
         if host.replica.marks().applied > host.marked && !host.marking {
@@ -169,7 +169,7 @@ impl World {
         host.is_some_and(|host| host.replica.unsure_from().is_some())
     }
 
-    /// [`Mutant::BeyondMatched`]: what is about to go is reported as flushed.
+    /// Implements [`Mutant::BeyondMatched`]: reports frames that are about to be truncated as flushed.
     fn report_beyond(&mut self, at: At, shard: ShardId) {
         let group = self.group_of(at.node);
         let Some(host) = self.process(at).and_then(|process| process.hosts.get(&shard)) else { return };
@@ -254,7 +254,7 @@ impl World {
         sessions::tell_sessions(self, at, shard);
     }
 
-    /// Placement has elected: by a driver's word, or by the node's own copy of the state.
+    /// Handles an election, received from a driver or read from the node's own placement state.
     pub(super) fn elected(
         &mut self,
         me: NodeId,
@@ -282,7 +282,7 @@ impl World {
         let boot = if mutant::is(Mutant::RestartedLeads) { boot } else { elected.boot };
         let election = Election { epoch: elected.epoch, leader: elected.node, boot, set: set.clone() };
         if elected.node == me && led != Some(elected.epoch) {
-            // Before the step: a set of one commits within it.
+            // Store the set before the step, because a single-member set commits during it.
             host.set = Some(set);
         }
         self.step(me, shard, Input::Elected(election));
@@ -303,7 +303,7 @@ impl World {
     pub(super) fn acts(&mut self, at: At, shard: ShardId, what: &str, epoch: meridian_types::LeaderEpoch) {
         let Some(host) = self.process(at).and_then(|process| process.hosts.get(&shard)) else { return };
         let mut promised = host.replica.promised();
-        // What was synced once holds, whatever damage has made of it.
+        // A promise that was once synced still binds, even if damage has erased it.
         if let Some(log) = self.nodes.get(&at.node).and_then(|node| node.stored.get(&shard)) {
             promised = promised.max(log.ever_promised());
         }

@@ -1,5 +1,5 @@
-//! A region loses the disks of a majority for good, and an operator restores it: new nodes in the place of the lost ones, one
-//! entry of the catalog, and a placement group anew.
+//! Simulates a region that permanently loses a majority of its disks, and its restore by an operator: replacement
+//! nodes, one catalog entry and a new placement group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,20 +13,21 @@ use crate::check::Law;
 use crate::host::Host;
 use crate::node::{Node, Process};
 
-/// What is known of incarnations that are over, for the checkers.
+/// Facts about past incarnations, for the checkers.
 #[derive(Default)]
 pub struct Past {
-    /// How far somebody who is left had applied a shard, in a way that outlives him.
+    /// Highest seq of each shard that a surviving node has durably applied.
     pub kept: BTreeMap<ShardId, Seq>,
-    /// How far whoever answered the operator had applied it.
+    /// Highest applied seq of each shard among the nodes that responded to the operator.
     pub through: BTreeMap<ShardId, Seq>,
-    /// The frames that there were when the incarnation ended. No other is ever committed under it.
+    /// Chain hashes of the frames that existed when the incarnation ended. No other frame may be committed under it.
     pub made: BTreeMap<ShardId, BTreeSet<[u8; 16]>>,
-    /// Regions that were restored while one of theirs did not answer: what it holds nobody knows of.
+    /// Regions restored while one of their nodes was unreachable, so that its data is unknown.
     pub unheard: BTreeSet<usize>,
 }
 
-/// The disks of a majority are about to go, and with them answers to clients. Whether there is a region that may lose them.
+/// Schedules the loss of a majority of a region's disks, and drops its responses to clients until then. Returns false
+/// if the fault is not allowed now.
 pub(super) fn doom(world: &mut World, region: usize) -> bool {
     if !world.doomed.is_empty() || !may_lose_disks(world) {
         return false;
@@ -38,7 +39,7 @@ pub(super) fn doom(world: &mut World, region: usize) -> bool {
     true
 }
 
-/// So that what it still appends is at no majority when the others are gone.
+/// Isolates a leader, so that its further appends have not reached a majority when the other disks are lost.
 fn cut_off_a_leader(world: &mut World, region: usize) -> Option<NodeId> {
     let leader = world.leader_in(region)?;
     let others = world.nodes.keys().filter(|id| World::region_of(**id) == region && **id != leader);
@@ -51,7 +52,8 @@ fn cut_off_a_leader(world: &mut World, region: usize) -> Option<NodeId> {
 fn may_lose_disks(world: &mut World) -> bool {
     damage::forget_mended(world);
     let damaged = !world.damaged.is_empty();
-    // Once, and where there is somebody else: what is left of a region may be at one node alone for a while.
+    // Allow this once per history, and only with another region: a region's remaining data may be on a single node for
+    // a while.
     let again = !world.lost.is_empty() || world.current.len() < world.groups.len();
     if world.swarm.regions < 2 || again || damaged {
         return false;
@@ -59,7 +61,7 @@ fn may_lose_disks(world: &mut World) -> bool {
     true
 }
 
-/// The disks of a majority go up in smoke.
+/// Permanently destroys the disks of a majority.
 pub(super) fn lose_disks(world: &mut World, region: usize) {
     let Some(spared) = world.doomed.remove(&region) else { return };
     if !may_lose_disks(world) {
@@ -67,9 +69,9 @@ pub(super) fn lose_disks(world: &mut World, region: usize) {
     }
     let placed = &world.groups[world.current[region]].state;
     let mut left: Vec<NodeId> = placed.nodes().map(|(id, _)| id).collect();
-    // One that nobody heard is not known to hold anything, and of more nodes than replicas it may be left out.
+    // An unreachable node's data is unknown, so with more nodes than replicas it could be left out of the new set.
     let may_be_unheard = left.len() <= world.swarm.replication[region] as usize;
-    // The group that decides, and each shard's set: one that still had its majority would go on.
+    // The placement group and every replica set must lose their majority, or they would keep running.
     let mut sets = vec![left.clone(), world.groups[world.current[region]].voters.clone()];
     for (_, row) in placed.shards() {
         sets.push(row.members.clone());
@@ -116,9 +118,10 @@ pub(super) fn lose_disks(world: &mut World, region: usize) {
     world.after(later, Event::Restore(region));
 }
 
-/// What `meridian region restore` does, once new nodes are added.
+/// Adds replacement nodes and does what `meridian region restore` does.
 pub(super) fn restore(world: &mut World, region: usize) {
-    // Of more nodes than replicas one that is not asked may be left out with what it alone holds: so all are started first.
+    // With more nodes than replicas, an unreachable node could be left out along with data that only it has. Wait
+    // until all survivors run.
     let survivors = world.nodes.values().filter(|node| node.region == region);
     let is_silent = |node: &Node| !node.is_up() || node.frozen_until > world.now;
     let count = survivors.clone().count() + world.lost.get(&region).map_or(0, Vec::len);
@@ -147,10 +150,10 @@ pub(super) fn restore(world: &mut World, region: usize) {
         world.past.through.insert(*shard, *through);
         let made = all_frames(world, *shard);
         world.past.made.insert(*shard, made);
-        // Who does not answer may have written down that he had more.
+        // An unreachable node may have recorded a higher applied mark.
         let written = world.nodes.values().filter_map(|node| {
             let log = node.stored.get(shard)?;
-            // Where bits flipped, a copy without its like truncates from there on, to ask its origin anew.
+            // A mirror's only replica truncates at flipped bits and fetches the rest from its origin again.
             Some(if node.flipped { log.applied.min(log.last()) } else { log.applied })
         });
         let kept = written.max().unwrap_or_default().max(*through);
@@ -181,26 +184,26 @@ pub(super) fn restore(world: &mut World, region: usize) {
     world.after(0, Event::GroupTick(group));
 }
 
-/// An id that no node of the region ever had.
+/// Returns an ID that no node of the region has ever used.
 pub(super) fn next_node(world: &World, region: usize, new: &[NodeId]) -> NodeId {
     let known = world.nodes.keys().chain(world.graves.keys()).chain(new);
     let highest = known.copied().filter(|id| World::region_of(*id) == region).max().unwrap_or_default();
     NodeId(highest.0.max((region as u32 + 1) * 100) + 1)
 }
 
-/// Whoever answers the operator.
+/// Returns the processes that respond to the operator.
 fn who_answers(world: &World) -> impl Iterator<Item = &Process> {
     let answers = world.nodes.values().filter(|node| node.frozen_until <= world.now);
     answers.filter_map(|node| node.process.as_ref())
 }
 
-/// What is counted as left is not lost with the next power loss, as with `ListShardsRequest.durable`.
+/// Flushes their indexes, so that the reported data survives a power loss, as with `ListShardsRequest.durable`.
 fn flush_who_answers(world: &mut World) {
     let flushed = who_answers(world).try_for_each(|process| process.index.flush());
     world.judge(Law::OwnChecks, flushed.map_err(|error| error.to_string()));
 }
 
-/// What those who answer the operator say of an incarnation that ends.
+/// Collects what the reachable nodes report about the incarnation that is ending.
 fn left_of(world: &World, origin: Origin, region: usize) -> Left {
     let answers = world.nodes.values().filter(|node| node.frozen_until <= world.now);
     let said: Vec<_> = answers
@@ -215,7 +218,7 @@ fn left_of(world: &World, origin: Origin, region: usize) -> Left {
     Left::of(origin, world.swarm.shards, &said)
 }
 
-/// The longest that anyone who answers has applied.
+/// Returns the highest applied seq of `shard` among the reachable nodes.
 fn held_by_anyone(world: &World, shard: ShardId) -> Seq {
     let hosts = who_answers(world).filter_map(|process| process.hosts.get(&shard));
     hosts.map(|host| host.replica.marks().applied).max().unwrap_or_default()
@@ -229,8 +232,8 @@ fn all_frames(world: &World, shard: ShardId) -> BTreeSet<[u8; 16]> {
     views.chain(stored).map(|frame| frame.header.chain.0).collect()
 }
 
-/// A process ends in order and begins anew under the next incarnation of its region: what it had applied of the one before
-/// stays.
+/// Gracefully restarts a process under its region's next incarnation. Frames that it applied in the previous one must
+/// survive.
 pub(super) fn begin_anew(world: &mut World, id: NodeId) {
     let Some(node) = world.nodes.get(&id) else { return };
     let Some(process) = &node.process else { return };
@@ -251,13 +254,13 @@ pub(super) fn begin_anew(world: &mut World, id: NodeId) {
     world.crash_for(id, false, 10_000);
 }
 
-/// Somebody who is left has applied it so far, and has it on his disk.
+/// Records that a surviving node has durably applied `shard` up to `applied`.
 pub(super) fn keeps(world: &mut World, shard: ShardId, applied: Seq) {
     let kept = world.past.kept.entry(shard).or_default();
     *kept = (*kept).max(applied);
 }
 
-/// How far a shard goes that nobody writes any more: as far as anybody has applied it.
+/// Returns a shard's end: the committed end or, for a past incarnation, the highest seq that any node applied.
 pub(super) fn end_of(world: &World, shard: ShardId) -> Seq {
     let region = usize::from(shard.origin.region.0) - 1;
     if world.origin(region) == shard.origin {

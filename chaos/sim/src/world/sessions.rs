@@ -1,4 +1,5 @@
-//! The source's end of links: what `mirror/src/server.rs` does around the real core. It shows what is applied, alone.
+//! Simulates the source's end of links: the I/O that the mirror server performs around the feed core. A source serves
+//! only applied frames.
 
 use meridian_mirror::{DurableBoard, DurableMark, FeedEffect, FeedInput, LinkEffect, SourceMark};
 use meridian_shard::{Home, Input, ReplicaSet, RequestId};
@@ -37,7 +38,7 @@ pub(super) fn link_request(world: &mut World, connection: u64, request: LinkEffe
         LinkEffect::Durable(shard, mark) => {
             let Some(session) = process.sessions.get(&connection) else { return };
             let region = session.to_region;
-            let name = RegionName::new(format!("r{region}")).expect("a short name");
+            let name = RegionName::new(format!("r{region}")).expect("the region name is valid");
             if mutant::is(Mutant::OldDurableMark) {
                 process.board = DurableBoard::default();
             }
@@ -54,13 +55,13 @@ pub(super) fn link_request(world: &mut World, connection: u64, request: LinkEffe
     step_session(world, connection, input);
 }
 
-/// As `region.rs::is_placed_elsewhere`.
+/// Returns whether placement gives this node no replica of `shard`, as in production.
 pub(super) fn is_placed_elsewhere(world: &World, at: At, shard: ShardId) -> bool {
     let row = world.nodes.get(&at.node).and_then(|node| node.placement.shard(shard));
     row.is_some_and(|row| !row.is_voter(at.node) && row.learner != Some(at.node))
 }
 
-/// As `region.rs::holders`, without a look at who was heard of.
+/// Returns the shard's other voters. Unlike production, this ignores heartbeats.
 fn holders(world: &World, id: NodeId, shard: ShardId) -> Vec<NodeId> {
     let row = world.nodes.get(&id).and_then(|node| node.placement.shard(shard));
     let mut holders = row.map(|row| row.voters()).unwrap_or_default();
@@ -68,7 +69,7 @@ fn holders(world: &World, id: NodeId, shard: ShardId) -> Vec<NodeId> {
     holders
 }
 
-/// As `server.rs::confirm`.
+/// Starts a linearizable read to confirm leadership, as the mirror server does.
 fn confirm(world: &mut World, at: At, shard: ShardId, waiting: Waiting) {
     let Some(process) = world.process(at) else { return };
     process.next_request += 1;
@@ -81,7 +82,7 @@ fn confirm(world: &mut World, at: At, shard: ShardId, waiting: Waiting) {
     world.step(at.node, shard, Input::Read { request });
 }
 
-/// What came of it; `committed`: a majority confirms that this node leads.
+/// Resumes a fetch after its leadership check. `committed` is `Some` if a majority confirmed that this node leads.
 pub(super) fn confirmed(
     world: &mut World,
     at: At,
@@ -98,10 +99,10 @@ pub(super) fn confirmed(
     }
 }
 
-/// What a source says is durable in another region is, at a majority of the copy there.
+/// Checks that a frame reported as durable in another region is synced at a majority of the mirror's replicas.
 fn told_durable(world: &mut World, at: At, shard: ShardId, region: usize, mark: DurableMark) {
     let Some(chain) = world.laws.truth.chain(shard, mark.seq) else { return };
-    // Until its set has settled, a leader speaks of what the set before has committed.
+    // Until its replica set has settled, a leader reports what the previous set committed.
     let hosted_by =
         |group: &Group| group.region == region && u32::from(group.origin.incarnation.0) == mark.hosting.0;
     let Some(group) = world.groups.iter().position(hosted_by) else { return };
@@ -122,7 +123,7 @@ fn told_durable(world: &mut World, at: At, shard: ShardId, region: usize, mark: 
     world.judge(Law::DurableAck, verdict);
 }
 
-/// A step of a feed's core, and its effects.
+/// Steps a feed's core and executes its effects.
 pub(super) fn step_session(world: &mut World, connection: u64, input: FeedInput) {
     let Some(at) = world.connections.get(&connection).map(|it| it.source) else { return };
     let Some(session) = world.process(at).and_then(|process| process.sessions.get_mut(&connection)) else {
@@ -140,7 +141,7 @@ pub(super) fn step_session(world: &mut World, connection: u64, input: FeedInput)
                 let Some(process) = world.process(at) else { return };
                 let asked = process.sessions.get(&connection).and_then(|it| it.feed.chain_before(shard));
                 let chain = match process.reader.chain_at(shard, seq) {
-                    // As `server.rs`: with what was dropped a copy need not be compared.
+                    // As in the mirror server: a deleted frame cannot be compared, so accept the mirror's chain hash.
                     Ok(None) => {
                         let is_dropped = process.reader.is_dropped(shard, seq);
                         is_dropped.map(|is_dropped| asked.filter(|_| is_dropped))
@@ -197,7 +198,7 @@ pub(super) fn session_tick(world: &mut World, connection: u64, count: u64) {
     let session = world.process(at).and_then(|process| process.sessions.get(&connection));
     let wanted: Vec<ShardId> = session.map(|session| session.feed.wanted().collect()).unwrap_or_default();
     for shard in wanted {
-        // As `server.rs::end_what_has_left`.
+        // As in the mirror server: stop feeding shards that have moved away.
         if is_placed_elsewhere(world, at, shard) {
             step_session(world, connection, FeedInput::Left(shard));
         }
@@ -206,7 +207,7 @@ pub(super) fn session_tick(world: &mut World, connection: u64, count: u64) {
     world.after(100_000, Event::SessionTick(connection, count + 1));
 }
 
-/// A shard has applied more.
+/// Notifies all mirror sessions that a shard's applied mark has advanced.
 pub(super) fn tell_sessions(world: &mut World, at: At, shard: ShardId) {
     let Some(process) = world.process(at) else { return };
     let Some(mark) = process.hosts.get(&shard).map(mark_of) else { return };
@@ -216,7 +217,7 @@ pub(super) fn tell_sessions(world: &mut World, at: At, shard: ShardId) {
     }
 }
 
-/// How far a source shows a shard.
+/// Returns the mark up to which a source serves a shard.
 fn mark_of(host: &Host) -> SourceMark {
     let marks = host.replica.marks();
     let leaks = mutant::is(Mutant::UncommittedLeaves);
@@ -229,7 +230,7 @@ fn mark_of(host: &Host) -> SourceMark {
     }
 }
 
-/// What a reader is shown of what it read.
+/// Returns the frames to serve. These are the frames read, unless a mutant leaks uncommitted ones.
 pub(super) fn shown(host: &Host, from: Seq, read: Vec<Frame>) -> Vec<Frame> {
     if mutant::is(Mutant::UncommittedLeaves) { host.log_from(from, 8) } else { read }
 }

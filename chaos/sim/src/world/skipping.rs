@@ -1,5 +1,5 @@
-//! Logs that go on behind frames which were dropped where they come from: what `shard/src/task.rs` does with the real order of things,
-//! `shard/src/behind.rs`. While a checkpoint is written nothing else happens to its shard, so here that is one event.
+//! Simulates a replica that skips to a checkpoint because its source has deleted the frames, using the production skip
+//! buffer. A shard does nothing else while it writes a checkpoint, so that is a single event here.
 
 use meridian_shard::behind::{Next, Sender};
 use meridian_shard::{Input, Message};
@@ -10,7 +10,7 @@ use meridian_types::{Lane, LeaderEpoch, Seq, ShardId, Timestamp};
 use super::{At, Event, World, keeping, sessions};
 use crate::check::Law;
 
-/// Gives back frames that need not wait for a checkpoint before them.
+/// Buffers frames that must wait for an earlier checkpoint. Otherwise returns them.
 pub(super) fn wait_behind(
     world: &mut World,
     at: At,
@@ -24,7 +24,7 @@ pub(super) fn wait_behind(
         return Some(frames);
     }
     if let Sender::Leader(node, seq) = sender {
-        // What is here already may be committed by now, and has to be applied before a checkpoint is taken.
+        // Frames already in the log may be committed by now, and must be applied before a checkpoint is accepted.
         let message = Message::Committed { epoch, seq };
         world.step(at.node, shard, Input::From { node, message, held: None });
     }
@@ -33,7 +33,7 @@ pub(super) fn wait_behind(
     None
 }
 
-/// If anything waits.
+/// Schedules processing of the skip buffer, if it is not empty.
 pub(super) fn go_on_soon(world: &mut World, at: At, shard: ShardId) {
     let Some(host) = world.process(at).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     if host.behind.must_take(&[]) && !std::mem::replace(&mut host.going_on, true) {
@@ -42,7 +42,7 @@ pub(super) fn go_on_soon(world: &mut World, at: At, shard: ShardId) {
     }
 }
 
-/// Takes what waited, as far as that can be now.
+/// Processes buffered frames and checkpoints as far as currently possible.
 pub(super) fn go_on_behind(world: &mut World, at: At, shard: ShardId) {
     let me = at.node;
     loop {
@@ -72,7 +72,7 @@ pub(super) fn go_on_behind(world: &mut World, at: At, shard: ShardId) {
             continue;
         }
         match host.replica.may_skip(epoch) {
-            // A hole before it means that something was lost on the way.
+            // A gap before the checkpoint means that a message was lost.
             Some(true) if checkpoint.header.seq <= next => {}
             None => return,
             Some(_) => {
@@ -86,12 +86,12 @@ pub(super) fn go_on_behind(world: &mut World, at: At, shard: ShardId) {
     }
 }
 
-/// Goes on behind the frames that a checkpoint stands for. False: not now.
+/// Writes a checkpoint and skips the frames that it replaces. Returns false if that is not possible now.
 fn skip(world: &mut World, at: At, shard: ShardId, checkpoint: &Frame, next: Seq) -> bool {
     let again = world.swarm.sync / 2 + 500;
     let Some(process) = world.process(at) else { return false };
     if !process.queue.is_clear_of(shard) {
-        // What was queued before is written before.
+        // Earlier queued entries must be written first.
         let delay = world.some(again);
         world.after(delay, Event::GoOnBehind(at, shard));
         return false;

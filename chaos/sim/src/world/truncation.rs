@@ -1,5 +1,6 @@
-//! The last trial of a history in which files are released: frames that nobody else has are truncated at a node, and the file goes that says so,
-//! while the one that has the frames stays. What the next start finds is what stood before.
+//! The final scenario of a history with retention. A node truncates frames that no other node has, then releases the
+//! file with the truncation record while the file with the frames remains. The frames must not reappear after a
+//! restart.
 
 use std::error::Error;
 
@@ -12,14 +13,14 @@ use crate::check::Law;
 use crate::node::Process;
 use crate::settler::Settler;
 
-/// So many frames are written in vain.
+/// Number of frames that are written and then truncated.
 const FRAMES: usize = 3;
 
 pub(super) fn release_a_truncation(world: &mut World) {
     let up: Vec<NodeId> = world.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
     let Some(id) = world.pick(&up).filter(|_| world.retention.is_some()) else { return };
     let Some(process) = world.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
-    // This writes past the writer's queue, so it needs a shard whose log is already on the disk.
+    // This bypasses the write queue, so it needs a shard whose log is already on disk.
     let mut written = process.hosts.iter().filter(|(shard, _)| process.queue.is_clear_of(**shard));
     let end = written.find_map(|(shard, host)| Some((*shard, host.view.last()?.header)));
     let Some((shard, last)) = end else { return };

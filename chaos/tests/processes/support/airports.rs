@@ -1,4 +1,4 @@
-//! The flights out of New York: what they are, and whether a region gives them back.
+//! Loads the New York flights data set and checks that a region returns it intact.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::Read as _;
@@ -8,32 +8,32 @@ use std::time::Duration;
 use meridian_chaos::{World, consume, skip};
 use meridian_types::partition_for_key;
 
-/// Partitions of a stream of flights.
+/// Number of partitions in a flights stream.
 pub const PARTITIONS: u32 = 4;
 const AIRPORTS: [(&str, &str, u64); 3] =
     [("us", "EWR", 120_835), ("eu", "JFK", 111_279), ("ap", "LGA", 104_662)];
 
-/// An airport's file.
+/// The flights of one airport.
 pub struct Airport {
-    /// Where it publishes.
+    /// Region that publishes these flights.
     pub region: &'static str,
-    /// Its file, packed.
+    /// Path of the compressed data file.
     pub file: PathBuf,
-    /// What that says.
+    /// Lines of the decompressed file.
     pub lines: Vec<String>,
 }
 
 impl Airport {
-    /// The key of a line, which is JSON.
+    /// Returns the `tailnum` field of a JSON line, which is the event key.
     pub fn key(line: &str) -> Option<String> {
         let line: serde_json::Value = serde_json::from_str(line).expect("a line of the data is JSON");
         line["tailnum"].as_str().map(str::to_owned)
     }
 }
 
-/// All airports; none where the data is not there, which is said.
+/// Loads all airports. Reports a skipped test and returns `None` if the data is missing.
 pub fn airports(test: &str) -> Option<Vec<Airport>> {
-    // Cargo runs tests in their crate's folder.
+    // Cargo runs tests in their crate's directory.
     let here = || PathBuf::from("../../shared/data");
     let folder = std::env::var_os("MERIDIAN_DATA").map_or_else(here, PathBuf::from);
     AIRPORTS
@@ -57,7 +57,7 @@ pub fn airports(test: &str) -> Option<Vec<Airport>> {
         .collect()
 }
 
-/// Reads all of the stream in one region and holds it against the files; gives each lane as numbers of lines.
+/// Reads the whole stream in one region and checks it against the files. Returns each lane as line numbers.
 pub fn read_back(
     world: &World,
     region: &str,
@@ -83,7 +83,7 @@ pub fn read_back(
         );
         let number = numbers.get(row.origin.as_str()).and_then(|lines| lines.get(row.value.as_str()));
         let Some(&number) = number else {
-            panic!("{region} gives what {} did not publish: {row:?}", row.origin)
+            panic!("{region} returned an event that {} did not publish: {row:?}", row.origin)
         };
         if let Some(&last) = lane.last() {
             assert!(last < number, "{region}: line {number} after line {last} of the file: {row:?}");

@@ -1,4 +1,4 @@
-//! The line between regions of one node each: whatever their nodes say to each other goes through it, and it can be cut while both run.
+//! A TCP proxy for all peer traffic between single-node regions, which can be cut while the nodes run.
 
 use std::io;
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use meridian_chaos::{World, free_ports};
 
-/// Dropped, it goes on until the test's process ends.
+/// A handle to the proxy. The proxy keeps running after a drop, until the test process exits.
 pub struct Cable(Arc<Mutex<State>>);
 
 #[derive(Default)]
@@ -17,7 +17,7 @@ struct State {
 }
 
 impl Cable {
-    /// Lays it through a running world: each node is started again behind it, and reached where it always was.
+    /// Restarts each node of a running cluster behind the proxy, which takes over its peer address.
     pub fn lay(world: &mut World) -> Self {
         let cable = Self(Arc::default());
         let nodes = world.names();
@@ -28,7 +28,7 @@ impl Cable {
             let mut known = String::new();
             world.edit_config(node, |config| {
                 let rows = config["cluster"]["nodes"].as_array().expect("the founders");
-                let own = rows.iter().find(|row| row["id"].as_integer() == Some(id)).expect("it is one");
+                let own = rows.iter().find(|row| row["id"].as_integer() == Some(id)).expect("the node is a founder");
                 known = own["peer"].as_str().expect("an address").replace("http://", "");
                 let listen = config["listen"].as_table_mut().expect("a section");
                 listen.insert("peer".to_owned(), behind.to_string().into());
@@ -41,7 +41,7 @@ impl Cable {
     }
 
     fn forward(&self, from: &str, to: SocketAddr) {
-        let listener = TcpListener::bind(from).expect("the node has left its port");
+        let listener = TcpListener::bind(from).expect("the node has released its port");
         let state = Arc::clone(&self.0);
         std::thread::spawn(move || {
             for near in listener.incoming().flatten() {
@@ -51,25 +51,25 @@ impl Cable {
         });
     }
 
-    /// Connections end, and new ones come to nothing.
+    /// Closes all connections and drops new ones.
     pub fn cut(&self) {
-        let mut state = self.0.lock().expect("nobody panics with it");
+        let mut state = self.0.lock().expect("the lock is not poisoned");
         state.is_cut = true;
         for end in state.ends.drain(..) {
-            // It may be gone already.
+            // The connection may already be closed.
             let _ = end.shutdown(Shutdown::Both);
         }
     }
 
-    /// New connections come about again.
+    /// Accepts new connections again.
     pub fn heal(&self) {
-        self.0.lock().expect("nobody panics with it").is_cut = false;
+        self.0.lock().expect("the lock is not poisoned").is_cut = false;
     }
 }
 
-/// Carries bytes both ways until one side ends, unless the line is cut.
+/// Copies bytes in both directions until one side closes. Does nothing while the proxy is cut.
 fn connect(near: &TcpStream, far: &TcpStream, state: &Mutex<State>) -> io::Result<()> {
-    let mut state = state.lock().expect("nobody panics with it");
+    let mut state = state.lock().expect("the lock is not poisoned");
     if state.is_cut {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! As little of a Kafka client as runs a transaction, in the oldest version of each request that can.
+//! A minimal Kafka client for running a transaction. It uses the oldest suitable version of each request.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -9,7 +9,7 @@ use meridian_chaos::until;
 use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 
 const WITHIN: Duration = Duration::from_secs(60);
-/// Requests, by key and version.
+/// API key and version of each request.
 const PRODUCE: (i16, i16) = (0, 3);
 const FETCH: (i16, i16) = (1, 4);
 const INIT_PRODUCER_ID: (i16, i16) = (22, 0);
@@ -17,7 +17,7 @@ const ADD_PARTITIONS_TO_TXN: (i16, i16) = (24, 0);
 const END_TXN: (i16, i16) = (26, 0);
 const TRANSACTIONAL_ID: &str = "stored";
 
-/// Commits a transaction without events in partition 0 of a topic: that gets a marker.
+/// Commits an empty transaction in partition 0 of a topic, which writes a marker.
 pub fn commit_nothing(address: &str, topic: &str) {
     Transaction::begin(address, topic).end(true);
 }
@@ -30,17 +30,17 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Begins one in partition 0 of a topic, with a timeout of ten minutes.
+    /// Starts a transaction in partition 0 of a topic, with a timeout of ten minutes.
     pub fn begin(address: &str, topic: &str) -> Self {
         let id = string(TRANSACTIONAL_ID);
-        // The answer: throttle i32, error i16, producer.
+        // Response layout: throttle i32, error i16, producer.
         let begun = ask(address, INIT_PRODUCER_ID, &[&id, &600_000_i32.to_be_bytes()], |_| 4);
         let producer: [u8; 10] = begun[6..16].try_into().expect("ten bytes");
         ask(address, ADD_PARTITIONS_TO_TXN, &[&id, &producer, &partition_0(topic)], |bytes| bytes - 2);
         Self { address: address.to_owned(), producer }
     }
 
-    /// Publishes its one event.
+    /// Publishes the transaction's only event.
     pub fn produce(&self, topic: &str, value: &'static str) {
         let [id @ .., high, low] = self.producer;
         let (id, epoch) =
@@ -58,7 +58,7 @@ impl Transaction {
         ask(&self.address, PRODUCE, &fields, |bytes| bytes - 22);
     }
 
-    /// Commits or aborts it.
+    /// Commits or aborts the transaction.
     pub fn end(self, commit: bool) {
         let fields: [&[u8]; 3] = [&string(TRANSACTIONAL_ID), &self.producer, &[u8::from(commit)]];
         ask(&self.address, END_TXN, &fields, |bytes| bytes - 2);
@@ -70,7 +70,8 @@ pub fn committed_view(address: &str, topic: &str) -> (i64, i32) {
     let (replica, limit) = ((-1_i32).to_be_bytes(), 1_000_000_i32.to_be_bytes());
     // No wait and no minimum, the isolation level, and offset 0.
     let fields: [&[u8]; 7] = [&replica, &[0; 8], &limit, &[1], &partition_0(topic), &[0; 8], &limit];
-    // The answer: throttle i32, the partition, error i16, high watermark i64, last stable offset i64, aborted transactions.
+    // Response layout: throttle i32, the partition, error i16, high watermark i64, last stable offset i64, aborted
+    // transactions.
     let error_at = 4 + partition_0(topic).len();
     let answer = ask(address, FETCH, &fields, |_| error_at);
     let stable = answer[error_at + 10..][..8].try_into().expect("eight bytes");
@@ -98,17 +99,17 @@ pub fn fetch_error(address: &str, topic: &str, from: i64) -> i16 {
     i16::from_be_bytes([answer[at], answer[at + 1]])
 }
 
-/// One topic with one partition, up to the partition's index.
+/// Encodes a list of one topic with partition 0, up to the partition index.
 fn partition_0(topic: &str) -> Vec<u8> {
     let one = 1_i32.to_be_bytes();
     [&one[..], &string(topic), &one, &[0; 4]].concat()
 }
 
 fn string(text: &str) -> Vec<u8> {
-    [&i16::try_from(text.len()).expect("a short text").to_be_bytes()[..], text.as_bytes()].concat()
+    [&i16::try_from(text.len()).expect("a short string").to_be_bytes()[..], text.as_bytes()].concat()
 }
 
-/// Asks until the answer has no error. `error_at`: where that is in an answer of so many bytes.
+/// Retries a request until its error code is 0. `error_at` maps the response length to the offset of the error code.
 fn ask(
     address: &str,
     (key, version): (i16, i16),
@@ -129,7 +130,7 @@ fn ask(
     })
 }
 
-/// The answer, without its length and its correlation id.
+/// Sends a request and returns the response without its length and correlation ID.
 fn exchange(address: &str, request: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut connection = TcpStream::connect(address)?;
     connection.set_read_timeout(Some(WITHIN))?;

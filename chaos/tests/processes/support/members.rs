@@ -1,4 +1,4 @@
-//! Members of consumer groups and workers of queues, each a task of the test, and what they have handled.
+//! Runs consumer group members and queue workers as test tasks, and records the events that they handle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -12,12 +12,12 @@ use meridian_sdk::{
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-/// Longer than it takes to notice that a connection is dead, and to make another one.
+/// Longer than it takes to detect a dead connection and reconnect.
 const WITHIN: Duration = Duration::from_secs(120);
-/// Between an error and the next question.
+/// Delay before polling again after an error.
 const AGAIN_AFTER: Duration = Duration::from_millis(100);
 
-/// What members run on.
+/// Builds the runtime on which members run.
 pub fn runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(2).enable_all().build().expect("a runtime")
@@ -26,15 +26,14 @@ pub fn runtime() -> Runtime {
 /// An event that was handled.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// A member goes by its region, a worker by its name.
+    /// The member's region or the worker's name.
     pub by: String,
-    /// What the event says.
     pub value: String,
-    /// It was told that somebody may have handled the event before. Of a queue: it was not the first try.
+    /// Whether the event was marked as a possible redelivery. For a queue, whether this was a retry.
     pub may_be_repeated: bool,
 }
 
-/// What was handled, in its order. Of a queue: what was begun.
+/// The handled events, in order. For a queue, an event is recorded when its job starts.
 #[derive(Clone, Default)]
 pub struct Handled(Arc<Mutex<Vec<Row>>>);
 
@@ -44,12 +43,12 @@ impl Handled {
         self.0.lock().expect("no member panics").push(Row { by: by.to_owned(), value, may_be_repeated });
     }
 
-    /// All of it, so far.
+    /// Returns the events handled so far.
     pub fn rows(&self) -> Vec<Row> {
         self.0.lock().expect("no member panics").clone()
     }
 
-    /// Waits until all of these are among it.
+    /// Waits until all of `values` have been handled.
     pub fn until_all(&self, values: &[String]) {
         let mut left: BTreeSet<&str> = values.iter().map(String::as_str).collect();
         until("every event is handled", WITHIN, || {
@@ -63,7 +62,7 @@ impl Handled {
         });
     }
 
-    /// Nothing came twice but what was marked.
+    /// Asserts that every duplicate was marked as a possible redelivery.
     pub fn only_marked_came_twice(&self) {
         let mut unmarked = BTreeSet::new();
         for row in self.rows() {
@@ -74,7 +73,7 @@ impl Handled {
         }
     }
 
-    /// Exactly these, each once.
+    /// Asserts that exactly `values` were handled, each once.
     pub fn is_exactly(&self, values: &[String]) {
         let mut handled: Vec<String> = self.rows().into_iter().map(|row| row.value).collect();
         let mut values = values.to_vec();
@@ -85,7 +84,7 @@ impl Handled {
     }
 }
 
-/// A consumer group or a work queue, as a region has it.
+/// A client for one consumer group or work queue in one region.
 pub struct Group<'a> {
     runtime: &'a Runtime,
     client: Client,
@@ -95,7 +94,7 @@ pub struct Group<'a> {
 }
 
 impl<'a> Group<'a> {
-    /// A group of a stream; it need not be there yet. `endpoints` are what clients of the region dial.
+    /// Connects to the region's `endpoints`. The group need not exist yet.
     pub fn of(
         runtime: &'a Runtime,
         endpoints: Vec<String>,
@@ -107,17 +106,18 @@ impl<'a> Group<'a> {
         Self { runtime, client, region: region.to_owned(), stream, name }
     }
 
-    /// Publishes so many events in its region, and waits until they are stored. They say this, where, and which one it is.
+    /// Publishes events in this region and waits for their acknowledgement. Returns their values, each made of `label`,
+    /// the region and a number.
     pub fn publish(&self, what: &str, events: usize) -> Vec<String> {
         let values: Vec<String> =
             (0..events).map(|number| format!("{what} of {}, {number}", self.region)).collect();
         self.runtime.block_on(async {
             let publisher = self.client.publisher(self.stream, PublisherOptions::default()).await;
-            let publisher = publisher.expect("the stream is known");
+            let publisher = publisher.expect("the stream exists");
             let mut deliveries = Vec::new();
             for value in &values {
                 let event = Event::new(value.clone()).with_key(value.clone());
-                deliveries.push(publisher.send(event).await.expect("the publisher goes on"));
+                deliveries.push(publisher.send(event).await.expect("the publisher accepts the event"));
             }
             for delivery in deliveries {
                 delivery.await.expect("every event is stored");
@@ -126,16 +126,16 @@ impl<'a> Group<'a> {
         values
     }
 
-    /// One more member, which handles whatever comes until it is told to leave.
+    /// Adds a member that handles events until it is told to leave.
     pub fn join(&self, options: GroupOptions, handled: &Handled) -> Member {
         let joining = self.client.group_consumer(self.stream, self.name, options);
-        let consumer = self.runtime.block_on(joining).expect("the group has room");
+        let consumer = self.runtime.block_on(joining).expect("the member joins the group");
         let stopper = consumer.stopper();
         let task = self.runtime.spawn(handle(consumer, self.region.clone(), handled.clone()));
         Member { stopper, task }
     }
 
-    /// One more worker of the queue, which says of each event what `work` does.
+    /// Adds a queue worker that handles each job with `work`.
     pub fn work<R>(
         &self,
         name: &str,
@@ -152,17 +152,17 @@ impl<'a> Group<'a> {
             handled.note(&by, &job, job.tries > 1);
             work(&job)
         };
-        let task = self.runtime.spawn(async move { worker.run(each).await.expect("the queue goes on") });
+        let task = self.runtime.spawn(async move { worker.run(each).await.expect("the worker does not fail") });
         Member { stopper, task }
     }
 
-    /// The wall clock of the node that answers, in milliseconds since 1970.
+    /// Returns the wall-clock time of the responding node, in Unix milliseconds.
     pub fn clock_ms(&self) -> u64 {
-        let node = self.runtime.block_on(self.client.admin().node()).expect("a node answers");
-        node.condition.expect("it says how it is").answered_at_ms
+        let node = self.runtime.block_on(self.client.admin().node()).expect("a node responds");
+        node.condition.expect("the response includes the node's condition").answered_at_ms
     }
 
-    /// Waits until the region knows the group; it is not asked in a way that would make one.
+    /// Waits until the region lists the group. Listing never creates the group.
     pub fn until_listed(&self) {
         until(&format!("{} knows the group", self.region), WITHIN, || {
             let listing = self.client.admin();
@@ -173,7 +173,7 @@ impl<'a> Group<'a> {
         });
     }
 
-    /// Waits until its region's copy of a queue that is active in `origin` has so many events settled.
+    /// Waits until this region's mirror of a queue that is active in `origin` has `settled` settled events.
     pub fn until_mirrored(&self, origin: &str, settled: usize) {
         until(&format!("{} has the state of the queue in {origin}", self.region), WITHIN, || {
             let admin = self.client.admin();
@@ -188,7 +188,7 @@ impl<'a> Group<'a> {
         });
     }
 
-    /// Waits until it is so, and gives the group.
+    /// Waits until the group satisfies `predicate`, and returns it.
     pub fn until(&self, what: &str, is_so: impl Fn(&v1::Group) -> bool) -> v1::Group {
         until(what, WITHIN, || {
             let asking = self.client.admin();
@@ -198,28 +198,28 @@ impl<'a> Group<'a> {
         })
     }
 
-    /// Waits until all that the region holds is committed.
+    /// Waits until the group has committed every event in this region.
     pub fn until_committed(&self) -> v1::Group {
         self.until("all is committed", |group| group.lag.as_ref().is_some_and(|lag| lag.events == 0))
     }
 }
 
-/// Who has which partition.
+/// Returns the member that owns each partition.
 pub fn owners(group: &v1::Group) -> BTreeMap<u32, String> {
     group.partitions.iter().map(|row| (row.partition, row.member.clone())).collect()
 }
 
-/// A member or a worker at work.
+/// A running member or worker.
 pub struct Member {
     stopper: Stopper,
     task: JoinHandle<()>,
 }
 
 impl Member {
-    /// It finishes what it has begun, and leaves.
+    /// Stops the member and waits until it has finished its current work and left.
     pub fn leave(self, runtime: &Runtime) {
         self.stopper.stop();
-        runtime.block_on(self.task).expect("it leaves in order");
+        runtime.block_on(self.task).expect("the member leaves cleanly");
     }
 }
 
@@ -228,12 +228,12 @@ async fn handle(mut consumer: GroupConsumer, region: String, handled: Handled) {
         match consumer.next().await {
             Ok(Some(event)) => handled.note(&region, &event, event.may_be_repeated),
             Ok(None) => break,
-            // Who asks again joins anew: so do services whose region is away for a while.
+            // Polling again rejoins the group, as a service would after a region outage.
             Err(error) => {
                 say(&format!("groups: a member in {region}: {error}"));
                 tokio::time::sleep(AGAIN_AFTER).await;
             }
         }
     }
-    consumer.close().await.expect("what was handled is committed");
+    consumer.close().await.expect("the final commit succeeds");
 }

@@ -11,17 +11,17 @@ use tonic::Status;
 
 use crate::admin::Admin;
 
-/// Digests in one message: some 100 KiB.
+/// This many digests make a message of about 100 KiB.
 const DIGESTS_OF_A_MESSAGE: usize = 1024;
 
-/// The answers of DigestLanes.
+/// The response stream of DigestLanes.
 pub type DigestAnswers = ReceiverStream<Result<v1::DigestLanesResponse, Status>>;
 
 fn answer(read: Digested, digests: Vec<v1::RangeDigest>) -> v1::DigestLanesResponse {
     v1::DigestLanesResponse { events: read.events, bytes: read.bytes, digests }
 }
 
-/// Streams the progress of some work, and then its result. The work ends when the client goes.
+/// Streams the progress of `work` and then its result. The work is cancelled if the client disconnects.
 pub(crate) fn tell_digests(
     admin: &Admin,
     tally: Arc<DigestProgress>,
@@ -55,7 +55,7 @@ async fn tell(
             () = &mut draining => break Err(admin.not_ready()),
             error = &mut refused => break Err(error),
             _ = ticks.tick() => if let Some(read) = tally.news() {
-                // A client that has not read the last report needs no other.
+                // Skip this report if the client has not read the previous one.
                 let _ = answers.try_send(Ok(answer(read, Vec::new())));
             },
         }

@@ -1,4 +1,4 @@
-//! Regions from which readers get what this one misses.
+//! Tracks which regions can serve readers the events that this region is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,20 +6,20 @@ use meridian_region::Gap;
 use meridian_types::{Lane, Offset, RegionName};
 use parking_lot::Mutex;
 
-/// By lane and first offset.
+/// Regions that hold each gap, keyed by the gap's lane and first offset.
 type Holders = BTreeMap<(Lane, Offset), BTreeSet<RegionName>>;
 
-/// See the module.
+/// The latest known holders of this region's gaps.
 #[derive(Default)]
 pub struct GapHolders(Mutex<Holders>);
 
 impl GapHolders {
-    /// Those that have all of a gap.
+    /// Returns the regions that hold the whole gap.
     pub fn of(&self, gap: &Gap) -> BTreeSet<RegionName> {
         self.0.lock().get(&(gap.lane, gap.first)).cloned().unwrap_or_default()
     }
 
-    /// What all of them said just now.
+    /// Replaces the table with the regions' latest reports.
     pub fn know(&self, holders: Holders) {
         *self.0.lock() = holders;
     }

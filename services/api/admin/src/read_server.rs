@@ -1,6 +1,8 @@
-//! ReadService: reads of this node's replicas for other nodes' clients. It never asks a third node: two nodes with
-//! different views of placement would ask each other in a circle. Nodes of other regions may read events, and which of them there are.
-//! Only ReadOriginEnds asks other nodes, and it is forwarded at most once.
+//! Implements `ReadService`, which serves this node's replicas to other nodes.
+//!
+//! Reads are never forwarded, because two nodes with different views of placement could forward to each other forever.
+//! The exception is `ReadOriginEnds`, which is forwarded at most once. Nodes of other regions may read events and
+//! extents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -31,15 +33,15 @@ use meridian_reads::node_word::node_word;
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 use meridian_transport::call_limits::MESSAGE_BYTES;
 
-/// Bytes in flight to one other node. Each has a budget of its own: one that does not read blocks nobody else, and no
-/// holder of this memory waits for another node's.
+/// Maximum bytes in flight to one peer. Each peer has its own budget, so a peer that stops reading blocks no others,
+/// and no holder of this memory waits for another node's.
 pub const READ_BYTES: u64 = 16 << 20;
-/// How often watched shards are checked for whether they are still served here.
+/// How often to check that watched shards are still served locally.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// More changed lanes than this are reported as whole shards.
 const GROWN_MAX: usize = 512;
 
-/// Answers other nodes' reads, and refuses them until the gateway is ready.
+/// Serves reads for other nodes. Rejects them until the gateway is ready.
 #[derive(Clone)]
 pub struct ReadServer {
     admin: Arc<OnceLock<Admin>>,
@@ -47,12 +49,12 @@ pub struct ReadServer {
 }
 
 impl ReadServer {
-    /// Answers from what `gateway` will serve.
+    /// Creates a server that starts serving once `gateway` is set.
     pub fn new(admin: Arc<OnceLock<Admin>>) -> Self {
         Self { admin, budgets: Arc::default() }
     }
 
-    /// The tonic service, with room for a batch.
+    /// Returns the tonic service, with message limits large enough for a batch.
     pub fn into_service(self) -> v1::read_service_server::ReadServiceServer<Self> {
         v1::read_service_server::ReadServiceServer::new(self)
             .max_decoding_message_size(MESSAGE_BYTES)
@@ -67,7 +69,7 @@ impl ReadServer {
         self.meet_by(call, extensions, Region::meet)
     }
 
-    /// The same for a node of any region.
+    /// Like `authenticate`, but accepts nodes of any region.
     fn meet_anyone(
         &self,
         call: Option<&v1::ReadCall>,
@@ -315,7 +317,7 @@ impl v1::read_service_server::ReadService for ReadServer {
     }
 }
 
-/// The messages of a read. Its permit is held until the last one is taken.
+/// Builds the response messages of a read. `permit` is held until the last message is taken.
 fn answers(
     batches: Vec<LaneBatch>,
     end: Offset,
@@ -336,11 +338,11 @@ fn answers(
     batches.chain(last).map(Ok)
 }
 
-/// A node's watch of a stream's lanes.
+/// Serves one peer's watch on the lanes of a stream.
 struct Watching {
     admin: Admin,
     growth: GrowthWatch,
-    /// Updates that wait until the node reads the last one.
+    /// This set and the next two accumulate updates until the peer has read the previous response.
     here: BTreeSet<ShardId>,
     not_here: BTreeSet<ShardId>,
     grown: BTreeSet<Lane>,
@@ -417,7 +419,7 @@ impl Watching {
         }
     }
 
-    /// A replica may be moved away or found damaged while it is watched.
+    /// Stops watching shards whose replica has been moved away or found damaged.
     fn look(&mut self) {
         for shard in self.growth.watched() {
             if !self.admin.region().serves(shard) {

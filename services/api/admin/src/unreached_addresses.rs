@@ -1,4 +1,4 @@
-//! Advertised addresses that were tried and do not lead to their nodes.
+//! Tracks advertised addresses that were probed and do not reach their node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use meridian_wire::v1::UnreachedAddress;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a result counts for a node that asks no more.
+/// A probe result expires after this long if the node requests no new probe.
 const COUNTS_FOR: Duration = Duration::from_secs(3 * 60);
 
-/// See the module.
+/// The latest failed probes, by node.
 #[derive(Debug, Default)]
 pub struct UnreachedAddresses(Mutex<BTreeMap<NodeId, Found>>);
 
@@ -22,15 +22,15 @@ struct Found {
 }
 
 impl UnreachedAddresses {
-    /// The addresses at which a node is not reached.
+    /// Returns the addresses at which `node` is unreachable.
     pub fn unreached(&self, node: NodeId, now: Instant) -> Vec<UnreachedAddress> {
         let known = self.0.lock();
         let known = known.get(&node).filter(|found| now.saturating_duration_since(found.at) < COUNTS_FOR);
         known.map(|found| found.unreached.clone()).unwrap_or_default()
     }
 
-    /// Notes the result of trying a node's addresses. Gives what is new: addresses that are not reached any more, and
-    /// those that are again.
+    /// Stores the result of probing a node's addresses. Returns the addresses that became unreachable and those that
+    /// recovered.
     pub fn note(
         &self,
         node: NodeId,

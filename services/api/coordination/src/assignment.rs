@@ -1,8 +1,9 @@
-//! Who is to have which partitions. Pure.
+//! Sticky, balanced assignment of partitions to the members of a group.
 //!
-//! Law: each member has as many as any other, or one more or less, and as few as possible change hands.
+//! The members' partition counts differ by at most one, and as few partitions as possible move.
 
-/// For each partition the member that is to have it, by number. `now`: who has it. None: there are no members.
+/// Returns the index of each partition's target member, given the `current` owners. All entries are `None` if there are
+/// no members.
 pub fn targets(now: &[Option<usize>], members: usize) -> Vec<Option<usize>> {
     if members == 0 {
         return vec![None; now.len()];
@@ -12,7 +13,7 @@ pub fn targets(now: &[Option<usize>], members: usize) -> Vec<Option<usize>> {
         has[*member] += 1;
     }
     let (least, more) = (now.len() / members, now.len() % members);
-    // Who has most keeps most.
+    // The members that own the most partitions get the remainder, so that fewer partitions move.
     let mut by_count: Vec<usize> = (0..members).collect();
     by_count.sort_by_key(|member| std::cmp::Reverse(has[*member]));
     let mut room = vec![least; members];

@@ -1,7 +1,7 @@
-//! Rows that wait for a shard's log, as the frames that they will be. Pure.
+//! Packs rows into frames while they wait to be appended to a shard's log.
 //!
-//! In: changes, each of some rows. Out: frames. A node may end between any two frames, so each leaves the rows as they were after some change: a
-//! later row replaces an earlier one only within a frame. A change that no frame holds is cut in the order of its rows.
+//! A node may crash between any two frames, so each frame ends at the end of a change, and a later row replaces an
+//! earlier one only within a frame. A change that is too large for one frame is split in row order.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,7 +16,7 @@ struct Frame {
 }
 
 impl Frame {
-    /// By how many bytes it grows with a row.
+    /// Returns the number of bytes by which `row` would enlarge the frame.
     fn growth(&self, row: &KeptRow) -> usize {
         let replaced = self.rows.get(&row.key);
         replaced.map_or(row.encoded_len(), |value| row.value.len().saturating_sub(value.len()))
@@ -35,7 +35,7 @@ impl Frame {
     }
 }
 
-/// See the module.
+/// Rows that are not yet in the log, grouped into frames.
 #[derive(Debug)]
 pub struct Backlog {
     frames: VecDeque<Frame>,
@@ -43,7 +43,7 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Its frames have at most so many bytes of rows, unless a single row has more.
+    /// Creates an empty backlog. A frame exceeds `max_frame_bytes` only if a single row does.
     pub fn new(frame_bytes: usize) -> Self {
         Self { frames: VecDeque::new(), frame_bytes }
     }
@@ -68,12 +68,12 @@ impl Backlog {
         self.frames.push_back(frame);
     }
 
-    /// How many bytes of rows wait.
+    /// Returns the total size of the pending rows.
     pub fn bytes(&self) -> usize {
         self.frames.iter().map(|frame| frame.bytes).sum()
     }
 
-    /// All that waits: the rows of one frame after the other.
+    /// Removes all pending frames and returns their rows, oldest frame first.
     pub fn take(&mut self) -> Vec<Vec<KeptRow>> {
         let rows = |frame: Frame| frame.rows.into_iter().map(|(key, value)| KeptRow { key, value }).collect();
         self.frames.drain(..).map(rows).collect()

@@ -1,7 +1,7 @@
-//! Which rows of a shard's log still count, where it is to forget the rest. Pure.
+//! Decides which rows survive when a shard's stored group state is compacted.
 //!
-//! In: the rows in the order of their keys, which streams are gone, and whose deletion need not be known any more. Out: what stays. Law: a group that
-//! is there keeps all of its rows, and what this release cannot read stays.
+//! Rows must be added in key order. A live group retains all its rows, and rows that this release cannot parse are
+//! retained too.
 
 use std::collections::BTreeSet;
 
@@ -10,12 +10,12 @@ use meridian_types::StreamId;
 
 use super::stored::{GROUP, GroupId, read_group};
 
-/// What stays is written again for it, so at least so many rows are to go,
+/// Minimum number of obsolete rows for a compaction, which rewrites all retained rows.
 const WORTH: usize = 1000;
-/// and such a part of all.
+/// A compaction also requires that at least one in this many rows is obsolete.
 const PART: usize = 3;
 
-/// See the module.
+/// The live groups, tombstones and row counts found by a scan of all rows.
 #[derive(Debug, Default)]
 pub struct Census {
     there: BTreeSet<GroupId>,
@@ -28,7 +28,7 @@ impl Census {
     /// Counts the next row.
     pub fn add(&mut self, row: &KeptRow, is_gone: impl Fn(StreamId) -> bool) {
         self.rows += 1;
-        // A group's own row comes before all others of it.
+        // A group's main row sorts before its other rows.
         if let Some((GROUP, id)) = GroupId::of_row(&row.key)
             && !is_gone(id.stream)
         {
@@ -39,23 +39,23 @@ impl Census {
         self.stay += usize::from(self.stays(row));
     }
 
-    /// Groups whose rows say that they were deleted.
+    /// Returns the groups that have a tombstone.
     pub fn deleted(&self) -> Vec<GroupId> {
         self.deleted.iter().cloned().collect()
     }
 
-    /// That a group was deleted need not be known any more: no other log has it.
+    /// Marks a group's tombstone as obsolete. Call it once no other log has the group.
     pub fn forget(&mut self, id: &GroupId) {
         self.stay -= usize::from(self.deleted.remove(id));
     }
 
-    /// Whether so much is to go that the rest may be written again for it.
+    /// Whether enough rows are obsolete to justify rewriting the rest.
     pub fn is_worth_it(&self) -> bool {
         let goes = self.rows - self.stay;
         goes >= WORTH && goes * PART >= self.rows
     }
 
-    /// Whether a row is to stay. One that was written after the first was counted stays in any case.
+    /// Whether a row survives compaction. Rows written after the scan started always survive, whatever this returns.
     pub fn stays(&self, row: &KeptRow) -> bool {
         if row.value.is_empty() || row.forgets().is_some() {
             return false;

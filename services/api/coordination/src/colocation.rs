@@ -1,47 +1,49 @@
-//! Keeps the partitions that can share a key with one member, until the group has committed past a growth of its stream. Pure.
+//! Assigns partitions that can share a key to one member, until the group has committed past a partition increase.
 //!
-//! A key's partition is its hash modulo the partition count, so it stays the same modulo the greatest common divisor of the counts. Partitions
-//! that are congruent modulo that divisor are assigned as one *unit*, and the subscription of the unit's member merges them.
+//! A key's partition is its hash modulo the partition count, so it stays the same modulo the greatest common divisor of
+//! the counts. Partitions that are congruent modulo that divisor are assigned as one *unit*, and the subscription of
+//! the unit's member merges them.
 
 use meridian_types::Timestamp;
 
 /// The catalog keeps only this many earlier partition counts.
 const KEPT_GROWTHS: usize = 16;
 
-/// A growth that the group has not passed yet.
+/// A partition increase that the group has not yet committed past.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Growth {
-    /// The partition count before it.
+    /// The partition count before the increase.
     pub from: u32,
-    /// When the coordinator learned of it.
+    /// Time at which the coordinator discovered the increase.
     pub noticed: Timestamp,
 }
 
-/// See the module. Only [`Colocation::oldest_count`] is stored: the next coordinator derives the rest from the catalog.
+/// A group's pending partition increases. Only [`Colocation::oldest_count`] is stored: the next coordinator derives the
+/// rest from the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Colocation {
-    /// The partition count that was last followed; 0: none.
+    /// The last recorded partition count, or 0 if there is none.
     partitions: u32,
-    /// Oldest first.
+    /// Increases that the group has not committed past, oldest first.
     pending: Vec<Growth>,
     /// The catalog may have forgotten partition counts below this one.
     forgotten_below: u32,
-    /// A task checks whether the group has passed the oldest growth.
+    /// Whether a task is checking if the group has committed past the oldest increase.
     pub is_watched: bool,
 }
 
 impl Colocation {
-    /// For a group that has passed all growths up to this partition count.
+    /// Creates the state of a group that has committed past all increases up to this partition count.
     pub(crate) fn since(partitions: u32) -> Self {
         Self { partitions, ..Self::default() }
     }
 
-    /// The lowest partition count under which uncommitted events may have been published; 0: not known.
+    /// Returns the lowest partition count under which uncommitted events may have been published, or 0 if unknown.
     pub(crate) fn oldest_count(&self) -> u32 {
         self.oldest().map_or(self.partitions, |growth| growth.from)
     }
 
-    /// Notes new growths.
+    /// Records the increases since the last call.
     pub(crate) fn follow(&mut self, partitions: u32, grown_from: &[u32], now: Timestamp) {
         if partitions <= self.partitions {
             return;
@@ -54,7 +56,7 @@ impl Colocation {
         self.pending.extend(new.map(|&from| Growth { from, noticed: now }));
     }
 
-    /// The number of units; none: each partition is assigned separately.
+    /// Returns the number of units, or `None` if each partition is assigned separately.
     pub(crate) fn units(&self) -> Option<u32> {
         if self.oldest()?.from <= self.forgotten_below {
             return Some(1);
@@ -62,12 +64,12 @@ impl Colocation {
         Some(self.pending.iter().map(|growth| growth.from).fold(self.partitions, gcd))
     }
 
-    /// The oldest growth that the group has not passed.
+    /// Returns the oldest pending increase.
     pub fn oldest(&self) -> Option<Growth> {
         self.pending.first().copied()
     }
 
-    /// Forgets a growth that the group has passed.
+    /// Removes an increase that the group has committed past.
     pub fn pass(&mut self, growth: Growth) {
         self.pending.retain(|pending| *pending != growth);
     }
@@ -81,7 +83,7 @@ fn gcd(a: u32, b: u32) -> u32 {
 mod tests {
     use super::*;
 
-    /// The number of units before the first growth is passed, and after each.
+    /// Returns the number of units before the first increase completes, and after each one.
     fn units(counts: &[u32]) -> Vec<Option<u32>> {
         let (partitions, grown_from) = counts.split_last().unwrap();
         let mut colocation = Colocation::default();

@@ -1,4 +1,5 @@
-//! Members that have left a group. What they said before that may come late, also by way of another node, and does not bring them back. Pure.
+//! Remembers the members that have left a group, so that a delayed heartbeat, possibly forwarded by another node, does
+//! not add them again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,15 +7,16 @@ use std::time::Instant;
 
 use super::group::Sign;
 
-/// So many are remembered. Of more, whose session would be over first is forgotten first.
+/// Maximum number of remembered members. The entry that expires first is evicted first.
 const MOST: usize = 1000;
 
-/// By member: until when it is remembered, which is as long as its session may last. Whoever comes back has another id.
+/// Maps each departed member to the latest time at which its session would have expired. A member that rejoins uses a
+/// new id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Departed(BTreeMap<Arc<str>, Instant>);
 
 impl Departed {
-    /// Takes note of who leaves. False: the member has left before it says this.
+    /// Records the member if it is leaving. Returns `false` for a late heartbeat from a member that has already left.
     pub fn hear(&mut self, sign: &Sign, now: Instant) -> bool {
         if !sign.leaves {
             return self.0.get(&sign.member).is_none_or(|until| *until <= now);

@@ -1,4 +1,4 @@
-//! Converts the stored rows of a group into the state that a backup saves. Pure.
+//! Converts the stored rows of a group into the state that a backup saves.
 
 use meridian_storage::KeptRow;
 use meridian_types::{Cursor, Lane, Offset, Origin, Partition};
@@ -13,13 +13,14 @@ fn range(lane: Lane, first: u64, next: u64) -> v1::OffsetRange {
     v1::OffsetRange { lane: Some(lane.into()), first, next }
 }
 
-/// The events before a group's start.
+/// Returns the offset ranges before a group's start position.
 pub fn skipped_at_start(group: &v1::StoredGroup) -> Vec<v1::OffsetRange> {
     let Ok(start) = Cursor::from_bytes(&group.start) else { return Vec::new() };
     start.lanes().map(|(lane, next)| range(lane, 0, next.0)).collect()
 }
 
-/// The events that a consumer group has handled, given all rows of its positions. A commit may lie before the group's start.
+/// Adds the events that a consumer group has handled, given all its position rows. A commit may lie before the group's
+/// start.
 pub fn add_positions(state: &mut v1::GroupState, id: &GroupId, group: &v1::StoredGroup, rows: &[KeptRow]) {
     let mut cursor = Cursor::from_bytes(&group.start).unwrap_or_else(|_| Cursor::start(id.stream));
     for row in rows {
@@ -56,7 +57,7 @@ pub fn add_settled(state: &mut v1::GroupState, id: &GroupId, term: u64, row: &Ke
     Some(())
 }
 
-/// The jobs in one row of a queue.
+/// Decodes the jobs in one row of a queue. Returns `None` if the row is invalid or of another term.
 pub fn jobs(term: u64, row: &KeptRow) -> Option<Vec<v1::StoredJob>> {
     v1::StoredJobs::decode(&row.value[..]).ok().filter(|row| row.term == term).map(|row| row.jobs)
 }

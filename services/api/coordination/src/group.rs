@@ -1,7 +1,7 @@
-//! A consumer group as its coordinator has it. Pure: time comes in.
+//! The coordinator's state machine for a consumer group: members, partition assignment and committed positions.
 //!
-//! In: signs of life of members, positions that they commit, how many partitions the stream has, the time. Out: who has which partitions, and
-//! what of it the log must keep before anybody is told. Must never give a partition to a member while another one may still commit for it.
+//! Changes must be written to the log before members are notified. A partition is never assigned while another member
+//! may still commit for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,69 +13,69 @@ use super::assignment::targets;
 use super::colocation::Colocation;
 use super::queue_settings::Settings;
 
-/// Who is asked to give up a partition has this long to finish what it began.
+/// Time that a member has to finish its work on a revoked partition.
 const GIVE_UP_WITHIN: Duration = Duration::from_secs(300);
-/// A region that has stopped may take so many milliseconds to tell its members.
+/// Time that a region which has stopped serving a group may need to notify its members.
 const STOPS_WITHIN: u64 = 1000;
 
-/// Both clocks: sessions are measured by the one that never jumps.
+/// The current monotonic and wall-clock time. Sessions are measured with the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
     pub instant: Instant,
     pub time: Timestamp,
 }
 
-/// Now, and what is stored by now.
+/// The current time, together with the latest HLC stored in each partition.
 #[derive(Clone, Copy)]
 pub struct Moment<'a> {
     pub now: Now,
-    /// The hlc of a partition's last event. A clock goes back at times, and that does not.
+    /// Returns the HLC of a partition's last event. Unlike the wall clock, it never goes back.
     pub last: &'a dyn Fn(Partition) -> Hlc,
 }
 
 impl Moment<'_> {
-    /// What is stored of a partition by now is from before this.
+    /// Returns an HLC later than that of every event stored in the partition so far.
     fn border(self, partition: Partition) -> Hlc {
         (self.last)(partition).tick(self.now.time)
     }
 }
 
-/// What another region says of a global group that this one has.
+/// Another region's view of a global group that is active in this region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Says {
-    /// Nothing that comes here.
+    /// No report from the region has arrived.
     Nothing,
-    /// It leaves the group to this region.
+    /// The region accepts that the group is active here.
     Agrees,
-    /// Another region has it: itself, or a third one.
+    /// The region considers the group active elsewhere: in itself or in a third region.
     Denies,
 }
 
-/// A member's sign of life.
+/// A heartbeat from a group member.
 #[derive(Clone, Debug)]
 pub struct Sign {
     pub member: Arc<str>,
-    /// Empty: none.
+    /// Static instance id, or empty if the member has none.
     pub instance: String,
     pub host: String,
     pub session_timeout: Duration,
-    /// The partitions that it holds still.
+    /// The partitions that the member still holds.
     pub holds: BTreeSet<Partition>,
-    /// The generation that it was told last; 0: none yet.
+    /// The last generation that the member received, or 0 if it has received none.
     pub knows: u64,
     pub leaves: bool,
 }
 
-/// What came of a sign of life.
+/// The effect of a heartbeat on the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heard {
-    /// The log must keep what has changed, before anybody is told.
+    /// Whether the group changed. The change must be written to the log before any member is notified.
     pub changed: bool,
-    /// The group did not know the member: what it thinks to have says nothing.
+    /// Whether the member is new to the group, in which case the partitions that it claims are meaningless.
     pub joined: bool,
 }
 
-/// Another process has the place of this member under its instance id.
+/// Error for a member that another process with the same instance id has replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fenced {
     pub by: Arc<str>,
@@ -87,30 +87,30 @@ pub struct Member {
     pub host: String,
     pub session_timeout: Duration,
     pub heard: Instant,
-    /// The generation in which what it has changed last.
+    /// The generation in which the member's assignment last changed.
     news: u64,
 }
 
-/// A partition, and who has it.
+/// The assignment state of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Owned {
-    /// How often it was given to somebody.
+    /// Number of times that the partition has been assigned.
     pub epoch: u64,
     pub by: Option<Arc<str>>,
-    /// Who is to have it.
+    /// The member that should own the partition.
     wanted: Option<Arc<str>>,
-    /// Since when it is to be given up.
+    /// Time at which the owner was asked to release the partition.
     asked_back: Option<Instant>,
-    /// When the request to give it up was withdrawn. Its member may still be doing so.
+    /// Time at which the revocation was cancelled. The owner may still be releasing the partition.
     withdrawn: Option<Instant>,
-    /// What was stored before may have been handled by somebody who went without a word.
+    /// Events stored before this HLC may already have been handled by a member that was lost without leaving.
     pub repeated_before: Hlc,
-    /// The same of rivals, for as long as there are any.
+    /// Events stored before this HLC may also be handled in a rival region. Zero while there are no rivals.
     shared_before: Hlc,
 }
 
 impl Owned {
-    /// As it was kept.
+    /// Creates the state from its stored fields.
     pub fn by(epoch: u64, by: Option<Arc<str>>, repeated_before: Hlc) -> Self {
         let shared_before = Hlc::ZERO;
         Self {
@@ -125,79 +125,80 @@ impl Owned {
     }
 }
 
-/// How far a partition is handled.
+/// The committed positions of one partition, by origin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Positions {
     pub next: BTreeMap<Origin, Offset>,
     pub committed: Timestamp,
-    /// What members keep beside them, for themselves.
+    /// Opaque metadata that members commit with the positions.
     pub notes: BTreeMap<Origin, String>,
 }
 
-/// How far a member says that it is.
+/// A member's request to commit positions.
 #[derive(Clone, Copy, Debug)]
 pub struct Commit<'a> {
-    /// The partitions that it has, each with the epoch in which it was given.
+    /// The member's partitions, each with the epoch in which it was assigned.
     pub holds: &'a [(Partition, u64)],
     pub cursor: &'a Cursor,
-    /// A lane of `cursor` that has none loses the one that it had.
+    /// Metadata by lane. A lane of `cursor` without an entry loses its previous note.
     pub notes: &'a BTreeMap<Lane, String>,
-    /// Otherwise a lower position is left out of account: a commit may come behind a later one.
+    /// Whether positions may decrease. If not, a lower position is ignored, because commits can arrive out of order.
     pub may_go_back: bool,
 }
 
-/// A position that was committed.
+/// The committed position of one lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Committed<'a> {
     pub lane: Lane,
     pub next: Offset,
-    /// When something of its partition was committed last.
+    /// Time of the last commit to any lane of the partition.
     pub at: Timestamp,
     pub note: &'a str,
 }
 
-/// A partition of a member.
+/// A partition in a member's assignment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Assigned {
     pub partition: Partition,
     pub epoch: u64,
     pub give_up: bool,
     pub repeated_before: Hlc,
-    /// Whatever was published there may come again.
+    /// A region whose events may all be redelivered.
     pub repeated_region: Option<RegionId>,
 }
 
-/// See the module.
+/// The state of a consumer group on its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     pub term: u64,
     /// Lower bound of [`Group::rank`].
     pub min_term: u64,
     pub is_global: bool,
-    /// Whether requests to delete the group, or its stream, are refused.
+    /// Whether requests to delete the group or its stream are rejected.
     pub deletion_protection: bool,
     pub created: Timestamp,
-    /// Where lanes begin of which nothing is committed.
+    /// Start position for lanes without a commit.
     pub start: Cursor,
     pub generation: u64,
     pub members: BTreeMap<Arc<str>, Member>,
-    /// By partition.
+    /// Assignment state, indexed by partition.
     pub owned: Vec<Owned>,
     pub positions: BTreeMap<Partition, Positions>,
-    /// How many bytes all notes have.
+    /// Total size of all commit notes.
     pub noted: usize,
-    /// The region that had it before, as long as that has not said that it stopped.
+    /// The previously active region, until it confirms that it has stopped.
     pub taken_from: Option<RegionId>,
-    /// Regions that may work for it, too: they are not heard, or do not leave it to this one. Not kept: each coordinator asks.
+    /// Regions that may also be serving the group, because they are unreachable or disagree. Not stored: each
+    /// coordinator queries them again.
     rivals: BTreeSet<RegionId>,
-    /// Of a work queue, which has no members: its coordinator hands out the events.
+    /// Set if the group is a work queue. A queue has no members, and its coordinator leases the events.
     pub queue: Option<Settings>,
-    /// Which partitions must have the same member.
+    /// Tracks the partitions that must be assigned to the same member.
     pub colocation: Colocation,
 }
 
 impl Group {
-    /// A group without members.
+    /// Creates a group without members.
     pub fn new(term: u64, is_global: bool, created: Timestamp, start: Cursor) -> Self {
         let (members, owned, positions) = Default::default();
         let (noted, taken_from, rivals, queue) = Default::default();
@@ -234,7 +235,7 @@ impl Group {
         self.members.values_mut().for_each(|member| member.news = self.generation);
     }
 
-    /// Adds a member as it was kept.
+    /// Adds a member from the stored state.
     pub fn admit(
         &mut self,
         id: Arc<str>,
@@ -246,16 +247,17 @@ impl Group {
         self.members.insert(id, Member { instance, host, session_timeout, heard, news });
     }
 
-    /// Notes how the stream has grown. Call it before the group is given a higher partition count.
+    /// Records the stream's partition increases. Call it before passing a higher partition count to other methods.
     pub fn follow_growth(&mut self, partitions: u32, grown_from: &[u32], now: Timestamp) {
         if self.colocation.oldest_count() == 0 && !self.members.is_empty() {
-            // The stream grows for the first time, or the group was stored by release 0.2.0, which spread all partitions at once.
+            // Either this is the stream's first increase, or the group was stored by release 0.2.0, which spread all
+            // partitions at once.
             self.colocation = Colocation::since(self.owned.len() as u32);
         }
         self.colocation.follow(partitions, grown_from, now);
     }
 
-    /// Takes a sign of life.
+    /// Applies a member's heartbeat and rebalances if necessary.
     pub fn hear(&mut self, sign: Sign, partitions: u32, moment: Moment<'_>) -> Result<Heard, Fenced> {
         let (before, now) = (self.generation, moment.now);
         let Sign { member, instance, host, session_timeout, holds, knows, leaves } = sign;
@@ -282,7 +284,8 @@ impl Group {
         if changed.is_none_or(|before| before.session_timeout != session_timeout) {
             self.generation = before + 1;
         }
-        // One that was long on its way does not name what the member was given since, and may read.
+        // A delayed heartbeat omits partitions that were assigned since it was sent, and the member may be reading
+        // those.
         let knows_all = (news..=before).contains(&knows);
         for (partition, owned) in (0..).map(Partition).zip(&mut self.owned) {
             let is_its = owned.by.as_ref() == Some(&member) && owned.wanted.as_ref() != Some(&member);
@@ -293,13 +296,14 @@ impl Group {
         Ok(Heard { changed: self.share(partitions, now, before), joined })
     }
 
-    /// Goes on with what the log has kept, under another coordinator.
+    /// Starts a new generation and rebalances, as after a coordinator change.
     pub fn resume(&mut self, partitions: u32, now: Now) {
         self.generation += 1;
         self.share(partitions, now, self.generation - 1);
     }
 
-    /// Takes the partitions of members that are not heard any more. Whether the log must keep what has changed.
+    /// Removes members whose session has expired, and reclaims partitions after `REVOKE_TIMEOUT`. Returns whether the
+    /// group must be persisted.
     pub fn pass(&mut self, partitions: u32, moment: Moment<'_>) -> bool {
         let (before, now) = (self.generation, moment.now);
         let is_over =
@@ -323,7 +327,7 @@ impl Group {
         self.share(partitions, now, before)
     }
 
-    /// Goes on in this region, after the one that had it. What that did last may not have come here.
+    /// Activates the group in this region in place of `from`, whose last commits may not have been replicated here.
     pub fn take_over(&mut self, from: RegionId, partitions: u32, moment: Moment<'_>) {
         self.term = self.rank() + 1;
         (self.taken_from, self.rivals) = (Some(from), BTreeSet::from([from]));
@@ -335,9 +339,10 @@ impl Group {
         self.resume(partitions, moment.now);
     }
 
-    /// Takes what the other regions say of a global group. Whether the log must keep what has changed.
+    /// Applies the other regions' votes on a global group. Returns whether the group must be persisted.
     pub fn hear_regions(&mut self, said: &BTreeMap<RegionId, Says>, moment: Moment<'_>) -> bool {
-        // Whoever else has the group handles what comes from anywhere; whoever is cut off handles what it has.
+        // Another active region handles events of every origin, while a disconnected region handles only the events
+        // that it has.
         let is_denied = said.values().any(|says| *says == Says::Denies);
         let rivals = said.iter().filter(|(_, says)| is_denied || **says == Says::Nothing);
         let rivals: BTreeSet<RegionId> = rivals.map(|(region, _)| *region).collect();
@@ -360,7 +365,7 @@ impl Group {
         true
     }
 
-    /// Has it go on from another place, under the next term.
+    /// Resets the group to `start` under a new term.
     pub fn begin_at(&mut self, start: Cursor) {
         self.term = self.rank() + 1;
         self.generation += 1;
@@ -371,8 +376,8 @@ impl Group {
         self.owned.iter_mut().for_each(|owned| owned.repeated_before = Hlc::ZERO);
     }
 
-    /// Keeps how far partitions are handled. Those that the member has lost, and those that have changed. In a group without members nobody's
-    /// (`member` is empty) counts too.
+    /// Commits positions. Returns the partitions that the member no longer owns, and those whose positions changed. A
+    /// group without members also accepts a commit with an empty `member`.
     pub fn commit(
         &mut self,
         member: &str,
@@ -394,7 +399,7 @@ impl Group {
         (lost, self.move_to(commit, |partition| kept.contains(&partition), now))
     }
 
-    /// Keeps positions of these partitions, whoever has them. Those that have changed.
+    /// Stores the positions of the accepted partitions without checking ownership. Returns the partitions that changed.
     pub fn move_to(
         &mut self,
         commit: Commit<'_>,
@@ -428,7 +433,7 @@ impl Group {
         changed.into_iter().collect()
     }
 
-    /// Each committed position.
+    /// Iterates over all committed positions.
     pub fn committed_lanes(&self) -> impl Iterator<Item = Committed<'_>> {
         let stream = self.start.stream;
         self.positions.iter().flat_map(move |(&partition, positions)| {
@@ -441,10 +446,10 @@ impl Group {
         })
     }
 
-    /// What a member has, in the order of the partitions.
+    /// Returns a member's partitions in ascending order.
     pub fn of(&self, member: &str) -> Vec<Assigned> {
         let others: BTreeSet<RegionId> = self.rivals.iter().copied().chain(self.taken_from).collect();
-        // A member is told of one region. Where there are more, all is marked.
+        // An assignment can name only one region. With several, all events are marked as possibly redelivered.
         let (at_least, repeated_region) =
             if others.len() > 1 { (Hlc(u64::MAX), None) } else { (Hlc::ZERO, others.first().copied()) };
         let owned = (0..).map(Partition).zip(&self.owned);
@@ -459,13 +464,14 @@ impl Group {
         .collect()
     }
 
-    /// Whether what a member has is as it was in a generation. One that is yet to come was told by a log that this region has lost the end of.
+    /// Whether a member's assignment is unchanged since `generation`. A future generation comes from a log whose tail
+    /// this region has lost, and is never current.
     pub fn is_known_to(&self, member: &str, generation: u64) -> bool {
         (1..=self.generation).contains(&generation)
             && self.members.get(member).is_some_and(|member| member.news <= generation)
     }
 
-    /// Where these partitions are to be read on.
+    /// Returns the position from which to resume reading the selected partitions.
     pub fn cursor(&self, is_wanted: impl Fn(Partition) -> bool) -> Cursor {
         let mut cursor = Cursor::start(self.start.stream);
         for (lane, next) in self.start.lanes().filter(|(lane, _)| is_wanted(lane.partition)) {
@@ -477,12 +483,12 @@ impl Group {
         cursor
     }
 
-    /// When something was last committed; 0: never.
+    /// Returns the time of the last commit, or 0 if there was none.
     pub fn committed(&self) -> Timestamp {
         self.positions.values().map(|positions| positions.committed).max().unwrap_or(Timestamp(0))
     }
 
-    /// `lost_at`: it went without a word.
+    /// Removes a member and frees its partitions. `lost_at` is set if the member timed out instead of leaving.
     fn remove(&mut self, member: &Arc<str>, lost_at: Option<Moment<'_>>) {
         if self.members.remove(member).is_none() {
             return;
@@ -497,7 +503,8 @@ impl Group {
         }
     }
 
-    /// A process takes the place of the one before it, which may run still.
+    /// Transfers a member's partitions to a new process with the same instance id. The old process may still be
+    /// running.
     fn replace(&mut self, old: &Arc<str>, new: &Arc<str>, moment: Moment<'_>) {
         self.members.remove(old);
         for (partition, owned) in (0..).map(Partition).zip(&mut self.owned) {
@@ -512,7 +519,8 @@ impl Group {
         }
     }
 
-    /// Gives what is free to whom it belongs, and asks back what belongs to others. Whether anything has changed since a generation.
+    /// Assigns free partitions to their targets, and revokes those that must move. Returns whether the group has
+    /// changed since `old_generation`.
     fn share(&mut self, partitions: u32, now: Now, before: u64) -> bool {
         let has_grown = (partitions as usize) > self.owned.len();
         if has_grown {
@@ -531,7 +539,7 @@ impl Group {
         }
         self.generation = self.generation.max(before + 1);
         if has_grown {
-            // Their subscriptions wait until they name the new partition count.
+            // The members' subscriptions wait until they name the new partition count.
             self.members.values_mut().for_each(|member| member.news = self.generation);
         }
         let ids: Vec<Arc<str>> = self.members.keys().cloned().collect();
@@ -568,14 +576,15 @@ impl Group {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Unit {
     Free,
-    /// One member has all of its partitions, except perhaps those that were just added.
+    /// One member owns all partitions of the unit, except perhaps newly added ones.
     Held(Arc<str>),
-    /// It is split between members, or its member may have stopped reading a part. All must be given up before any is assigned again.
+    /// The unit is split between members, or its owner may have stopped reading part of it. All its partitions must be
+    /// released before any is reassigned.
     Draining,
 }
 
 impl Unit {
-    /// The unit of the partitions that are congruent to `first` modulo `units`.
+    /// Returns the state of the partitions that are congruent to `first` modulo `units`.
     fn of(owned: &[Owned], first: usize, units: usize, now: Now) -> Self {
         let mut partitions = owned.iter().skip(first).step_by(units);
         let Some(holder) = partitions.clone().find_map(|owned| owned.by.as_ref()) else { return Self::Free };

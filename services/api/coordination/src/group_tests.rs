@@ -1,4 +1,5 @@
-//! A group's laws: each in a few steps, and any schedule of members that come, go, fall silent and commit.
+//! Tests the invariants of a consumer group, with short scenarios and with random schedules of joins, leaves, timeouts
+//! and commits.
 
 use meridian_types::{RegionId, StreamId, TenantId};
 use proptest::prelude::*;
@@ -14,7 +15,7 @@ struct Rig {
     begun: Instant,
     passed: Duration,
     partitions: u32,
-    /// The hlc of the last event.
+    /// The HLC of the last stored event.
     stored: Hlc,
 }
 
@@ -47,7 +48,7 @@ impl Rig {
         Ok(self.has(&member))
     }
 
-    /// Says that it is there, and gives up what it is asked for.
+    /// Sends a heartbeat that releases all revoked partitions, and returns the member's partitions.
     fn hear(&mut self, member: &str) -> Vec<u32> {
         let kept = self.group.of(member).into_iter().filter(|its| !its.give_up).map(|its| its.partition);
         let holds = kept.collect();
@@ -79,7 +80,7 @@ impl Rig {
         self.group.resume(self.partitions, now);
     }
 
-    /// Lets members join and give up partitions until the assignment is stable, and returns it.
+    /// Lets members join and release partitions until the assignment is stable, and returns it.
     fn settle<const N: usize>(&mut self, members: [&str; N]) -> [Vec<u32>; N] {
         for member in members.iter().cycle().take(6 * N) {
             self.hear(member);
@@ -93,14 +94,14 @@ impl Rig {
         self.group.pass(self.partitions, Moment { now, last: &|_| stored });
     }
 
-    /// Takes what regions 2 and 3 say.
+    /// Applies the votes of regions 2 and 3.
     fn regions_say(&mut self, says: [Says; 2]) -> bool {
         let (now, stored) = (self.now(), self.stored);
         let said = [RegionId(2), RegionId(3)].into_iter().zip(says).collect();
         self.group.hear_regions(&said, Moment { now, last: &|_| stored })
     }
 
-    /// What a member is told of partition 0.
+    /// Returns the redelivery bound and region of the member's first partition.
     fn marks(&self, member: &str) -> (Hlc, Option<RegionId>) {
         let its = self.group.of(member)[0];
         (its.repeated_before, its.repeated_region)
@@ -126,7 +127,7 @@ impl Rig {
         self.group.commit(member, commit, self.partitions, Timestamp(5)).0.is_empty()
     }
 
-    /// What is committed: the partition, the position and the note.
+    /// Returns the partition, offset and note of each committed position.
     fn committed(&self) -> Vec<(u32, u64, &str)> {
         let lanes = self.group.committed_lanes();
         lanes.map(|lane| (lane.lane.partition.0, lane.next.0, lane.note)).collect()
@@ -139,7 +140,7 @@ fn added_partitions_stay_with_the_source_of_their_keys_until_the_growth_is_passe
     rig.hear("a");
     rig.grow(4, &[2]);
     rig.hear("b");
-    // Of partitions 1 and 3, which are to go to b, it gives up only one.
+    // Partitions 1 and 3 are to move to `b`, but `a` releases only one of them.
     let holds = [0, 1, 2].map(Partition).into();
     rig.say(Sign { holds, ..rig.sign("a") }).unwrap();
     let generation = rig.group.generation;
@@ -191,13 +192,13 @@ struct View {
     stream_partitions: u32,
     generation: u64,
     reads: BTreeSet<Partition>,
-    /// Given up one per heartbeat.
+    /// Revoked partitions, of which the member releases one per heartbeat.
     revoked: BTreeSet<Partition>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum GrowthStep {
-    /// An event whose key has this hash.
+    /// Publishes an event whose key has this hash.
     Publish(u32),
     Grow(u32),
     Heartbeat(usize),
@@ -250,7 +251,8 @@ proptest! {
                     }
                     (view.stream_partitions, view.generation) = (rig.partitions, rig.group.generation);
                 }
-                // The subscription merges the member's partitions, and waits while the assignment is older than the last growth.
+                // The subscription merges the member's partitions, and waits while the assignment is older than the
+                // last partition increase.
                 GrowthStep::Handle(member) => {
                     let view = &views[member];
                     let next = backlog.iter().position(|(hash, count)| view.reads.contains(&Partition(hash % count)));
@@ -264,7 +266,7 @@ proptest! {
                     views[member] = View::default();
                 }
                 GrowthStep::FailOver => {
-                    // Members finish giving up their partitions during the election.
+                    // Members finish releasing their partitions during the election.
                     views.iter_mut().for_each(|view| view.revoked.clear());
                     rig.fail_over(&grown_from);
                 }
@@ -516,7 +518,8 @@ proptest! {
     #[test]
     fn who_may_commit_is_one_and_in_the_end_the_work_is_shared(steps in steps()) {
         let mut rig = Rig::new(3);
-        // What each member was told: as it acts by it until it is told otherwise, or its own clock says that it is over.
+        // Each member's last assignment and when it arrived. The member acts on it until it gets a new one or its
+        // session expires by its own clock.
         let mut told: BTreeMap<String, (Vec<Assigned>, Duration)> = BTreeMap::new();
         for step in steps {
             match step {

@@ -1,8 +1,9 @@
-//! Consumer groups and work queues as the node decides them that leads the shard whose log keeps them. Pure: time comes in.
+//! State machines for consumer groups, work queues and Kafka transactions. They run on the leader of the shard that
+//! stores their state, do no I/O, and take the time as an argument.
 //!
-//! Flows in: signs of life of members, and the positions that they commit; what workers want and say. Flows out: who has which partitions or events
-//! of a stream, and rows for the log. Must never give a partition to a member while another one may still commit for it, or an event to two workers.
-#![allow(missing_docs)] // Most of what is public here are fields and cases whose names say what they are.
+//! They turn heartbeats, commits and worker requests into assignments, leases and rows for the shard's log. A partition
+//! is never assigned while another member may still commit for it, and an event is never leased to two workers at once.
+#![allow(missing_docs)] // Most public items are fields and variants with self-explanatory names.
 
 mod assignment;
 pub mod backlog;

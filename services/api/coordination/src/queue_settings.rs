@@ -1,4 +1,4 @@
-//! What a queue's owner chooses, with what counts where nothing was said. Pure.
+//! The settings of a work queue, with their defaults and validation.
 
 use std::time::Duration;
 
@@ -9,23 +9,23 @@ const LEASE: (u64, u64) = (1_000, 12 * 3_600_000);
 const LEASE_DEFAULT: u64 = 30_000;
 const TRIES_MOST: u32 = 1_000;
 const TRIES_DEFAULT: u32 = 5;
-/// The longest wait before an event is tried, the first time or again.
+/// Maximum delay before an event's first try or a retry.
 pub(crate) const WAIT_MOST: u64 = 15 * 60_000;
 const RETRY_DEFAULT: u64 = 1_000;
 
-/// See the module.
+/// Validated settings of a work queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     pub lease: Duration,
     pub max_tries: u32,
-    /// The stream that takes what cannot be handled.
+    /// Name of the stream that receives permanently failed events.
     pub dead_letters: String,
     pub ordered_by_key: bool,
     pub retry_after: Duration,
     pub delay: Duration,
 }
 
-/// How long a worker is to have an event, in milliseconds.
+/// Validates a lease duration in milliseconds. `field` names the setting in the error.
 pub fn check_lease(millis: u64, what: &str) -> Result<(), String> {
     let (least, most) = LEASE;
     if (least..=most).contains(&millis) {
@@ -42,7 +42,7 @@ pub fn check_tries(tries: u32, name: &str) -> Result<(), String> {
     Err(format!("invalid value {tries} for {name}: expected at most {TRIES_MOST}"))
 }
 
-/// How long an event may wait before it is tried, in milliseconds.
+/// Validates a delivery or retry delay in milliseconds. `field` names the setting in the error.
 pub fn check_wait(millis: u64, what: &str) -> Result<(), String> {
     if millis <= WAIT_MOST {
         return Ok(());
@@ -55,15 +55,15 @@ pub fn usual_dead_letters(stream: &StreamName, queue: &str) -> String {
     old_dead_letters(stream, &queue.replace('.', "_"))
 }
 
-/// The default of release 0.2.0.
+/// Returns the default dead-letter stream of release 0.2.0.
 pub fn old_dead_letters(stream: &StreamName, queue: &str) -> String {
     format!("{stream}.{queue}.dead")
 }
 
-/// The settings that were asked for, each with its value.
+/// Fills in the defaults of the requested settings and validates them.
 ///
 /// # Errors
-/// What is wrong with them, for people.
+/// A message for the user if a setting is invalid.
 pub fn complete(
     asked: v1::QueueSettings,
     stream: &StreamName,
@@ -97,7 +97,7 @@ pub fn complete(
 }
 
 impl Settings {
-    /// As they were completed.
+    /// Converts settings that [`resolve`] has returned.
     pub fn of(settings: &v1::QueueSettings) -> Self {
         Self {
             lease: Duration::from_millis(settings.lease_ms),
@@ -109,7 +109,7 @@ impl Settings {
         }
     }
 
-    /// The inverse.
+    /// Converts the settings to their wire form.
     pub fn to_message(&self) -> v1::QueueSettings {
         v1::QueueSettings {
             lease_ms: millis(self.lease),
@@ -121,7 +121,7 @@ impl Settings {
         }
     }
 
-    /// How long an event waits that was tried so often.
+    /// Returns the delay before the next try of an event that has been tried `tries` times.
     pub fn retry_in(&self, tries: u32) -> Duration {
         let doubled = self.retry_after.saturating_mul(1 << tries.saturating_sub(1).min(20));
         doubled.min(Duration::from_millis(WAIT_MOST))

@@ -21,7 +21,7 @@ const SETTLED: u8 = 2;
 const JOBS: u8 = 3;
 const LETTERS: u8 = 4;
 
-/// Which group.
+/// Identifies a consumer group or work queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId {
     pub tenant: TenantId,
@@ -38,38 +38,38 @@ impl GroupId {
         key
     }
 
-    /// The key of the group itself.
+    /// Returns the key of the group's main row.
     pub fn group_key(&self) -> Vec<u8> {
         self.key(GROUP)
     }
 
-    /// What the keys of its positions begin with.
+    /// Returns the key prefix of the group's committed positions.
     pub fn positions_key(&self) -> Vec<u8> {
         self.key(POSITIONS)
     }
 
-    /// What the keys begin with that say which events of a queue are settled.
+    /// Returns the key prefix of a queue's rows of settled events.
     pub fn settled_key(&self) -> Vec<u8> {
         self.key(SETTLED)
     }
 
-    /// The same for events that are under way.
+    /// Returns the key prefix of a queue's job pages.
     pub fn jobs_key(&self) -> Vec<u8> {
         self.key(JOBS)
     }
 
-    /// The key of what a queue knows of its dead letters.
+    /// Returns the key of a queue's dead-letter state.
     pub fn letters_key(&self) -> Vec<u8> {
         self.key(LETTERS)
     }
 
-    /// The group of a key that [`GroupId::group_key`] gave.
+    /// Parses a key that [`GroupId::group_key`] returned.
     pub fn read(key: &[u8]) -> Option<Self> {
         let is_whole = |id: &Self| key.len() == id.group_key().len();
         Self::of_row(key).and_then(|(kind, id)| (kind == GROUP && is_whole(&id)).then_some(id))
     }
 
-    /// Of which kind a row is, and of which group; none: not one that this release writes.
+    /// Returns a row's kind and group, or `None` if this release does not know the key as a group's.
     pub(super) fn of_row(key: &[u8]) -> Option<(u8, Self)> {
         let (&[kind, a, b, c, d], rest) = key.split_first_chunk::<5>()?;
         let (name, rest) = rest.split_at(rest.iter().position(|byte| *byte == 0)?);
@@ -80,17 +80,17 @@ impl GroupId {
     }
 }
 
-/// What the keys of a tenant's groups begin with.
+/// Returns the key prefix of a tenant's groups.
 pub fn groups_of(tenant: TenantId) -> Vec<u8> {
     tenant_key(GROUP, tenant)
 }
 
-/// The same of those that have one name, each of another stream.
+/// Returns the key prefix of a tenant's groups with this name, across all streams.
 pub fn groups_named(tenant: TenantId, name: &str) -> Vec<u8> {
     [&groups_of(tenant)[..], name.as_bytes(), &[0]].concat()
 }
 
-/// What the keys of all groups begin with.
+/// Returns the key prefix of all groups.
 pub fn all_groups() -> Vec<u8> {
     vec![GROUP]
 }
@@ -99,7 +99,7 @@ fn tenant_key(kind: u8, tenant: TenantId) -> Vec<u8> {
     [&[kind][..], &tenant.0.to_be_bytes()].concat()
 }
 
-/// The row of a group that is gone. Of a global one it says so to the other regions.
+/// Returns the row that marks a group as deleted. For a global group, it also informs the other regions.
 pub fn deleted(id: &GroupId, term: u64, is_global: bool) -> KeptRow {
     let scope = scope(is_global).into();
     row(id.group_key(), &v1::StoredGroup { term, deleted: true, scope, ..v1::StoredGroup::default() })
@@ -164,7 +164,8 @@ impl Group {
         Some(row(key, &stored))
     }
 
-    /// A group from its rows. Its members are as good as just heard. None: it is gone, or was stored by a newer version.
+    /// Rebuilds a group from its rows, and restarts its members' sessions at `now`. Returns `None` if the group is
+    /// deleted or was stored by a newer version.
     pub fn of_rows(stored: &v1::StoredGroup, positions: &[KeptRow], now: Instant) -> Option<Self> {
         if stored.deleted {
             return None;
@@ -214,12 +215,12 @@ impl Group {
     }
 }
 
-/// What a group's row says.
+/// Decodes the value of a group's main row.
 pub fn read_group(value: &Bytes) -> Option<v1::StoredGroup> {
     v1::StoredGroup::decode(&value[..]).ok()
 }
 
-/// When a row of positions was committed.
+/// Returns the commit time in a row of positions.
 pub fn committed_ms(row: &KeptRow) -> Option<u64> {
     Some(v1::StoredPositions::decode(&row.value[..]).ok()?.committed_ms)
 }
@@ -285,7 +286,7 @@ mod tests {
     fn keys_name_their_groups() {
         let id = GroupId { tenant: TenantId(0x0102_0304), name: "a.b".into(), stream: StreamId(5) };
         let key = id.group_key();
-        // What is in logs already.
+        // Existing logs use this format, so it must not change.
         assert_eq!(key, [&[0, 1, 2, 3, 4][..], b"a.b", &[0], &5_u64.to_be_bytes()].concat());
         assert!(key.starts_with(&groups_of(id.tenant)));
         assert!(

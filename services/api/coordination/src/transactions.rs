@@ -1,7 +1,7 @@
-//! The transactions of Kafka's clients, as their coordinator has them. Pure: time comes in.
+//! The coordinator's state machine for Kafka transactions.
 //!
-//! In: what producers ask, the time, and that a transaction has ended everywhere. Out: answers, rows that the log must keep before anybody is told,
-//! and transactions that are decided. Must never change a decision, or let a producer go on once a newer one has its id.
+//! Rows must be written to the log before a response is sent or a decision is acted on. A decision never changes, and a
+//! producer is fenced once a newer one has its transactional id.
 //!
 //! A row's key is kind 5 ‖ tenant u32 ‖ the transactional id.
 
@@ -20,71 +20,71 @@ use v1::{StoredTransaction, TransactionProducer, TransactionRequest, Transaction
 use crate::group::Now;
 use crate::stored::row;
 
-/// What the keys of all rows begin with.
+/// Key prefix of all transaction rows.
 pub const KEYS: [u8; 1] = [5];
-/// A tenant's transactions are coordinated where a group of this name would be.
+/// A tenant's transactions use the coordinator that a group of this name would have.
 pub const COORDINATED_AS: &str = "transactions";
-/// The longest transactional id.
+/// Maximum length of a transactional id.
 pub const ID_BYTES: usize = 512;
-/// As Kafka's `transaction.max.timeout.ms`, and its `transactional.id.expiration.ms`.
+/// Matches Kafka's `transaction.max.timeout.ms`. The next constant matches `transactional.id.expiration.ms`.
 const TIMEOUT_MOST_MS: u32 = 15 * 60_000;
 const EXPIRES_MS: u64 = 7 * 24 * 3_600_000;
-/// Of a tenant. Beyond that the one that has been idle for longest is forgotten.
+/// Maximum number of idle ids per tenant. Beyond it, the id that has been idle longest is evicted.
 const IDS: usize = 100_000;
 const ROW_BYTES: usize = 1 << 20;
-/// All open transactions of a coordinator.
+/// Limit on the total size of a coordinator's open transactions.
 const OPEN_BYTES: usize = 64 << 20;
-/// One tenant's share of that, so that it cannot block the transactions of the others.
+/// One tenant's share of `MAX_OPEN_BYTES`, so that it cannot block the transactions of other tenants.
 const TENANT_OPEN_BYTES: usize = OPEN_BYTES / 4;
-/// Of an answer that lists ids.
+/// Size limit of a response that lists transactions.
 const LISTED_BYTES: usize = 2 << 20;
 const SUSPECTS: usize = 10_000;
 
-/// A transactional id, and whose.
+/// A tenant and one of its transactional ids.
 pub type Key = (TenantId, String);
 
-/// Why a transaction is aborted that its producer has not given up. The producer is fenced by that.
+/// The reason why the coordinator aborted a transaction and fenced its producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// A producer has begun anew with its id.
+    /// A new producer was initialised with the same transactional id.
     Replaced,
-    /// Its time is over.
+    /// The transaction exceeded its timeout.
     Late,
-    /// A batch is open in a lane that it does not name.
+    /// A batch is open in a lane that is not part of the transaction.
     Lingering,
 }
 
-/// Such an abort, for operators.
+/// A report of a forced abort, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fenced {
-    /// Whose transaction it was. The id is empty where none has the producer.
+    /// The transaction's key. The id is empty if no transactional id has this producer.
     pub key: Key,
-    /// Who had begun it.
+    /// The producer that started the transaction.
     pub producer: TransactionProducer,
-    /// Why.
     pub cause: Cause,
 }
 
-/// See the module.
+/// The transactions of one coordinator, indexed by state.
 #[derive(Debug, Default)]
 pub struct Transactions {
     all: BTreeMap<Key, StoredTransaction>,
-    /// Those that are open: when their time is over, and how large their rows are.
+    /// The deadline and row size of each open transaction.
     open: BTreeMap<Key, (Instant, usize)>,
-    /// Those that are decided, and whether somebody sees to their end.
+    /// Decided transactions, and whether a task has been started to complete each.
     ending: BTreeMap<Key, bool>,
-    /// All others of each tenant, by when they were last used.
+    /// Each tenant's remaining ids, ordered by last use.
     idle: BTreeMap<TenantId, BTreeSet<(u64, String)>>,
-    /// Said once to be open in a lane that their producer's transaction does not name: producer, stream, partition, offset.
+    /// Batches reported once as open in a lane outside their producer's transaction: producer, stream, partition and
+    /// offset.
     suspects: BTreeSet<(i64, u64, u32, u64)>,
-    /// Open in a lane, of producers that no id has.
+    /// Aborts for open batches whose producer has no transactional id.
     orphans: Vec<StoredTransaction>,
     rows: Vec<KeptRow>,
     fenced: Vec<Fenced>,
 }
 
 impl Transactions {
-    /// Takes a row that the log has kept. An open transaction has all its time again: clocks may differ.
+    /// Loads a stored row. An open transaction gets its full timeout again, because clocks may differ.
     pub fn restore(&mut self, row: &KeptRow, now: Now) {
         let tenant =
             row.key.get(KEYS.len()..).and_then(|rest| rest.first_chunk()).map(|id| u32::from_be_bytes(*id));
@@ -95,12 +95,12 @@ impl Transactions {
         }
     }
 
-    /// Whether there is nothing to look after.
+    /// Whether the coordinator has no transactional ids.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
-    /// Whether an id's transaction is decided, and has not ended everywhere.
+    /// Whether an id's transaction is decided but not yet completed in all lanes and groups.
     pub fn is_ending(&self, key: &Key) -> bool {
         self.ending.contains_key(key)
     }
@@ -112,7 +112,7 @@ impl Transactions {
         }
     }
 
-    /// Answers, as soon as the log has kept [the rows](Self::take_rows).
+    /// Handles a request. The response may be sent only after [the rows](Self::take_rows) are in the log.
     pub fn ask(&mut self, tenant: TenantId, request: &TransactionRequest, now: Now) -> TransactionResponse {
         let (key, mut answer) = ((tenant, request.id.clone()), TransactionResponse::default());
         let done = match &request.ask {
@@ -164,7 +164,7 @@ impl Transactions {
             }
             let current = known.producer.unwrap_or_default();
             match known.state() {
-                // It did not hear the answer.
+                // The producer missed the response and is retrying.
                 _ if is_before && !known.fences => return Ok(current),
                 State::Open => {
                     self.fence(key, known, request.producer, Cause::Replaced, now);
@@ -173,7 +173,7 @@ impl Transactions {
                 State::Committing | State::Aborting => return Err(Refusal::Ending),
                 State::Unspecified | State::Committed | State::Aborted => {}
             }
-            // One more is left to abort with.
+            // One epoch is reserved for a forced abort.
             if current.epoch + 1 < i32::from(i16::MAX) {
                 next = TransactionProducer { epoch: current.epoch + 1, ..current };
             }
@@ -196,7 +196,7 @@ impl Transactions {
         Ok(next)
     }
 
-    /// What is known of an id, if the producer that asks has it.
+    /// Returns the state of a transactional id, if the requesting producer is its current one.
     fn of(&self, key: &Key, request: &TransactionRequest) -> Result<StoredTransaction, Refusal> {
         let id = |producer: Option<TransactionProducer>| producer.map(|producer| producer.id);
         match self.all.get(key).filter(|known| id(known.producer) == id(request.producer)) {
@@ -210,7 +210,8 @@ impl Transactions {
     fn add(&mut self, key: Key, mut stored: StoredTransaction, add: &Add, now: Now) -> Result<(), Refusal> {
         match stored.state() {
             State::Committing | State::Aborting => return Err(Refusal::Ending),
-            // Positions come after their group was announced. These are late, and must not begin another one.
+            // Positions follow the request that adds their group. These arrived late, and must not start a new
+            // transaction.
             State::Unspecified | State::Committed | State::Aborted if !add.positions.is_empty() => {
                 return Err(Refusal::WrongState);
             }
@@ -254,7 +255,8 @@ impl Transactions {
         }
     }
 
-    /// Aborts in an epoch that nobody has: whatever the producer still sends is refused. As `before` it may ask for the next one.
+    /// Aborts a transaction under a new epoch, so that further requests from its producer are rejected.
+    /// `previous_producer` may still request the next epoch.
     fn fence(
         &mut self,
         key: Key,
@@ -272,8 +274,8 @@ impl Transactions {
         self.change(key, stored, now);
     }
 
-    /// A batch may come after its transaction's marker, and would hold up its lane's readers for ever. It takes two reports: the first may be from
-    /// just before the marker.
+    /// Aborts a batch that arrived after its transaction's marker, and would block the lane's readers forever. Two
+    /// reports are required, because the first may date from just before the marker.
     fn look_at(&mut self, tenant: TenantId, producer: TransactionProducer, lingering: &Lingering, now: Now) {
         let Some(lane) = lingering.lane else { return };
         let is_its =
@@ -325,7 +327,7 @@ impl Transactions {
         lanes.filter_map(|position| position.lane).collect()
     }
 
-    /// Those that are not through come first: an answer may have no room for all.
+    /// Lists transactions, unfinished ones first, because the response may not fit all of them.
     fn list(&self, tenant: TenantId, request: &TransactionRequest, ids: &[String]) -> Vec<StoredTransaction> {
         let mut listed: Vec<&StoredTransaction> = match ids {
             [] => self.of_tenant(tenant).collect(),
@@ -353,7 +355,7 @@ impl Transactions {
         listed.into_iter().map(shown).take_while(has_room).collect()
     }
 
-    /// Aborts what takes too long, and forgets ids that nobody uses.
+    /// Aborts timed-out transactions and deletes expired ids.
     pub fn pass(&mut self, now: Now) {
         let late =
             self.open.iter().filter(|(_, (until, _))| *until <= now.instant).map(|(key, _)| key.clone());
@@ -370,7 +372,7 @@ impl Transactions {
         expired.collect::<Vec<Key>>().into_iter().for_each(|key| self.forget(&key));
     }
 
-    /// Transactions that are decided, each once. When the log has kept the rows, their lanes and groups are to be told.
+    /// Returns each decided transaction once. Notify its lanes and groups only after the rows are in the log.
     pub fn take_decided(&mut self) -> Vec<(Option<Key>, StoredTransaction)> {
         let new = self
             .ending
@@ -380,7 +382,7 @@ impl Transactions {
         decided.chain(self.orphans.drain(..).map(|orphan| (None, orphan))).collect()
     }
 
-    /// All lanes and groups of a decided transaction know it.
+    /// Records that all lanes and groups of a transaction have applied its decision.
     pub fn ended(&mut self, key: Key, now: Now) {
         let Some(mut stored) = self.all.get(&key).filter(|_| self.is_ending(&key)).cloned() else { return };
         stored.set_state(if stored.state() == State::Committing { State::Committed } else { State::Aborted });
@@ -388,12 +390,12 @@ impl Transactions {
         self.change(key, stored, now);
     }
 
-    /// What the log is to keep of what has changed since the last call.
+    /// Returns the rows that have changed since the last call, to be written to the log.
     pub fn take_rows(&mut self) -> Vec<KeptRow> {
         std::mem::take(&mut self.rows)
     }
 
-    /// Who was fenced since the last call.
+    /// Returns the producers that were fenced since the last call.
     pub fn take_fenced(&mut self) -> Vec<Fenced> {
         std::mem::take(&mut self.fenced)
     }
@@ -433,7 +435,7 @@ impl Transactions {
         self.all.insert(key, stored);
     }
 
-    /// Takes an id out of all lists. When the time of its open transaction is over.
+    /// Removes an id from all indexes. Returns the deadline of its open transaction, if any.
     fn remove(&mut self, key: &Key) -> Option<Instant> {
         if let (Some(known), Some(idle)) = (self.all.remove(key), self.idle.get_mut(&key.0)) {
             idle.remove(&(known.changed_ms, known.id));
@@ -456,7 +458,7 @@ fn begin(stored: &mut StoredTransaction, now: Now) {
     (stored.number, stored.began_ms) = (stored.number.checked_add(1).unwrap_or(1), now.time.0);
 }
 
-/// The last word on a lane counts.
+/// Merges positions into a transaction. A lane's newest position wins.
 fn merge(all: &mut Vec<v1::TransactionPositions>, new: &v1::TransactionPositions) {
     let stream =
         |of: &v1::TransactionPositions| of.lanes.first().and_then(|first| Some(first.lane?.stream_id));

@@ -1,4 +1,4 @@
-//! Transactions as their producers meet them, also over a change of the coordinator.
+//! Tests transactions from a producer's point of view, including coordinator failover.
 
 use meridian_types::Timestamp;
 
@@ -76,7 +76,7 @@ impl Coordinator {
         self.init_as("me", known)
     }
 
-    /// Sees to the end of the one transaction that is decided.
+    /// Completes the only decided transaction and returns it.
     fn finish(&mut self) -> StoredTransaction {
         let [(key, stored)] = <[_; 1]>::try_from(self.table.take_decided()).unwrap();
         assert_eq!(self.table.take_decided(), [], "each once");

@@ -1,5 +1,6 @@
-//! Calls of browsers: the services of the client listener as gRPC-Web, which any HTTP carries. They come through the same door as all
-//! others, and within the same budgets.
+//! Serves the client listener's services to browsers as gRPC-Web, over any HTTP version.
+//!
+//! These calls go through the same admission and budgets as all others.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -23,21 +24,21 @@ use meridian_transport::exchange::Reset;
 use meridian_transport::metering::Metering;
 use meridian_transport::revocable_body::RevocableBody;
 
-/// What is said of the connection and not of the call, which may be passed on to another node; and cookies, which are for nobody else.
+/// Headers removed from each request, which may be forwarded to another node: connection-level headers and cookies.
 const NOT_OF_THE_CALL: [&str; 6] =
     ["connection", "keep-alive", "transfer-encoding", "upgrade", "host", "cookie"];
 
-/// See the module.
+/// Handles gRPC-Web requests from browsers.
 #[derive(Clone)]
 pub struct BrowserCalls(GrpcWebService<Metering<Routes>>);
 
 impl BrowserCalls {
-    /// Of these services.
+    /// Wraps `routes` with metering and gRPC-Web translation.
     pub fn new(gateway: &Gateway, routes: Routes) -> Self {
         Self(GrpcWebLayer::new().layer(gateway.metering().layer(routes)))
     }
 
-    /// Answers a call from this address, made by whoever has logged in with this key.
+    /// Handles one call from `remote_addr`. `key` is the API key that the session logged in with.
     pub async fn answer<B>(
         &self,
         mut request: Request<B>,
@@ -67,7 +68,7 @@ impl BrowserCalls {
         answer.map(|body| Body::new(RevocableBody::new(body, reset)))
     }
 
-    /// A refusal, as gRPC-Web says it.
+    /// Encodes an error status as a gRPC-Web response.
     pub fn refuse(status: impl Into<Status>) -> Response<Body> {
         let mut answer = status.into().into_http();
         answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc-web+proto"));

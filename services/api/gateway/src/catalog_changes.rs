@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::gateway::Gateway;
 use meridian_transport::metrics::QuotaLabel;
 
-/// Shorter than callers are patient, so that they hear why nothing happens; they try again all the same.
+/// Shorter than client timeouts, so that clients receive the reason for a failure. They retry either way.
 pub const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
 /// How long a change waits for nodes to confirm it, if the request has no `timeout_ms`.
 pub const SPREAD_DEFAULT: Duration = Duration::from_secs(3);
@@ -24,16 +24,16 @@ impl Gateway {
     /// Changes the catalog, and waits until all reachable nodes have applied the change.
     ///
     /// # Errors
-    /// The catalog refuses the change, or has no reachable leader.
+    /// Fails if the catalog rejects the change or has no reachable leader.
     pub async fn commit_change(&self, change: Change) -> Result<Outcome, ApiError> {
         Ok(self.commit_change_by(change, PROPOSE_WITHIN, Instant::now() + SPREAD_DEFAULT).await?.0)
     }
 
-    /// The same with explicit limits: `within` for the proposal, `until` for the confirmations. Also returns the other nodes that have
-    /// not confirmed.
+    /// Like [`Gateway::commit_change`], with `timeout` for the proposal and `confirm_deadline` for the confirmations.
+    /// Also returns the other nodes that have not confirmed.
     ///
     /// # Errors
-    /// As [`Gateway::commit_change`].
+    /// See [`Gateway::commit_change`].
     pub async fn commit_change_by(
         &self,
         change: Change,
@@ -47,7 +47,7 @@ impl Gateway {
         let committed = Instant::now();
         let until = until.max(committed + SPREAD_LEAST);
         let until = self.call_deadline().map_or(until, |deadline| deadline.min(until));
-        // A node that the change adds does not serve yet, and one that it removes hears no more.
+        // Do not wait for a node that this change adds (not serving yet) or removes (no longer replicating).
         let nodes = catalog.state().nodes().map(|node| node.id).filter(|id| before.contains(id)).collect();
         let mut unconfirmed = catalog.spread(entries, nodes, until.into_std()).await;
         unconfirmed.remove(&self.me().node);
@@ -78,7 +78,7 @@ impl Gateway {
         }
     }
 
-    /// The catalog keeps two of the quotas, and has no metrics.
+    /// Counts a rejection by the stream or partition quota. The catalog enforces these two quotas but has no metrics.
     fn count_used_up(&self, refusal: &Refusal) {
         let named = refusal.details.get("quota").map(String::as_str);
         let quota = ["streams", "partitions"].into_iter().find(|quota| named == Some(quota));
@@ -90,7 +90,7 @@ impl Gateway {
     /// Raises the feature level for a data-path request, which must not wait for an election.
     ///
     /// # Errors
-    /// As [`Gateway::raise_feature_level`]; at once if the level is too low and the catalog has no leader.
+    /// See [`Gateway::raise_feature_level`]. Fails immediately if the level is too low and the catalog has no leader.
     pub async fn require_feature_level(&self, level: FeatureLevel) -> Result<(), ApiError> {
         if !self.catalog().state().has_level(level) && self.catalog().leader().is_none() {
             let level = level.number();
@@ -105,10 +105,10 @@ impl Gateway {
         self.raise_feature_level(level).await
     }
 
-    /// Raises the cluster's feature level, where it is lower.
+    /// Raises the cluster's feature level to at least `level`.
     ///
     /// # Errors
-    /// A node does not know that level yet.
+    /// Fails if a node does not support that level.
     pub async fn raise_feature_level(&self, to: FeatureLevel) -> Result<(), ApiError> {
         loop {
             let state = self.catalog().state();
@@ -127,7 +127,7 @@ impl Gateway {
         }
     }
 
-    /// Whether there may be any.
+    /// Returns whether the cluster's feature level allows transactions.
     pub fn knows_transactions(&self) -> bool {
         self.catalog().state().has_level(FeatureLevel::Transactions)
     }

@@ -19,7 +19,7 @@ use meridian_transport::request_messages::{RequestMessages, RequestStream};
 use meridian_transport::response_body::{ResponseMemory, ResponseMessages};
 use meridian_transport::response_stream::{in_order, reset_unless_fetched, response_stream};
 
-/// The most answers of a PublishBatches stream that the client has not read; then no more batches are read.
+/// Maximum number of unread responses on a `PublishBatches` stream. No more batches are read at this limit.
 const ANSWERS: usize = 1024;
 
 /// Implements EventService.
@@ -29,7 +29,7 @@ pub struct Events {
 }
 
 impl Events {
-    /// `round_robin` is the node's, over all calls.
+    /// `round_robin` is shared by all calls on this node.
     pub fn new(gateway: Gateway, round_robin: Arc<AtomicU32>) -> Self {
         Self { gateway, round_robin }
     }
@@ -39,7 +39,7 @@ impl Events {
         error.into()
     }
 
-    /// Messages that bypass tonic, which adds the status.
+    /// Builds a streaming response whose messages bypass tonic, which adds only the final status.
     fn give(&self, opened: Result<Opened, ApiError>) -> Result<Response<Subscribed>, Status> {
         let (messages, end) = opened.map_err(|error| self.refuse(error))?;
         let mut response = Response::new(end.map(Err).boxed());

@@ -1,4 +1,4 @@
-//! Events that a node publishes itself, to its region's lane of a stream of the tenant `system`.
+//! Publishes the node's own events to its region's lane of a stream in the `system` tenant.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::publish::batch::{Awaited, Sender, batch_error, publish_error};
 use crate::publish::durability::FramePlace;
 use crate::publish::limits::limits_of;
 
-/// Publishes events as one batch, and says where it lies.
+/// Publishes events as one batch, and returns the position of its frame.
 ///
 /// # Errors
-/// The region does not take it in time. It may be stored all the same.
+/// The batch was not acknowledged within `timeout`. It may still have been stored.
 pub async fn publish_own(
     gateway: &Gateway,
     stream: &StreamRow,

@@ -1,4 +1,4 @@
-//! Asks the node that coordinates a group: of this region, or of the one whose members work for it.
+//! Routes a request to a group's coordinator, in this region or in the region where the group is active.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,34 +20,35 @@ use meridian_reads::gather::SEEK_WITHIN;
 use meridian_reads::peers::PeerError;
 
 const SEEK_EVERY: Duration = Duration::from_millis(50);
-/// How long whoever makes a global group waits for the other regions.
+/// Maximum time that the creation of a global group waits for the other regions to see it.
 const KNOWN_WITHIN: Duration = Duration::from_secs(3);
-/// How long another region may take to say that somebody works there.
+/// Timeout for querying another region about a group.
 const FAR_WITHIN: Duration = Duration::from_secs(1);
-/// One that has said nothing for so long is asked by way of the others, too.
+/// If a region has not responded after this delay, the query is also relayed through the other regions.
 const AROUND_AFTER: Duration = Duration::from_millis(300);
 
 /// Detail of GROUP_NOT_FOUND between regions: the term of the deleted group. Nodes before release 0.3.0 omit it.
 pub(super) const DELETED_TERM: &str = "deleted_term";
 
-/// What another region says of a group.
+/// Another region's report on a group.
 pub(crate) struct Word {
-    /// Its members have the group.
+    /// Whether the group is active in the reporting region.
     pub is_active: bool,
     pub group: v1::Group,
     /// The term of a group that the region has deleted. `group` is empty then.
     pub deleted_term: Option<u64>,
 }
 
-/// No word of a region comes here, whichever way.
+/// A region responded neither directly nor through a relay.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Silent;
 
-/// What each other region says of a group; none: that it has no such group.
+/// The report of each other region. `Ok(None)` means that the region has no such group.
 pub(crate) type Words = Vec<(RegionId, Result<Option<Word>, Silent>)>;
 
 impl GroupManager {
-    /// Asks a group's coordinator, and its successor if it does not answer. What was done by one that died before it said so may be done again.
+    /// Sends an operation to the group's coordinator, retrying with its successor if it does not respond. The operation
+    /// may run twice if a coordinator dies before responding.
     pub async fn ask_group(&self, id: &GroupId, start: Vec<u8>, ask: Ask) -> Result<Answer, ApiError> {
         let request = v1::AskGroupRequest { start: start.into(), ..request_of(id, ask) };
         Box::pin(self.ask_coordinator(id, request)).await
@@ -57,7 +58,7 @@ impl GroupManager {
         let deadline = Instant::now() + SEEK_WITHIN;
         let is_passing = |error: &ApiError| match error.reason {
             Reason::NotLeader | Reason::ShardUnreachable => true,
-            // The coordinator may hear of a new stream a moment later than this node.
+            // The coordinator may see a new stream slightly later than this node.
             Reason::StreamNotFound => {
                 error.retry_after.is_some() && self.catalog().state().stream(id.stream).is_some()
             }
@@ -85,7 +86,8 @@ impl GroupManager {
         }
     }
 
-    /// Answers another node. Of this region: as the coordinator, or not at all. Nodes of other regions know no leaders here.
+    /// Handles a group request from another node. A request from this region is served only if this node is the
+    /// coordinator. A request from another region is routed, because that region does not know the local leaders.
     pub async fn answer_about_group(
         &self,
         request: v1::AskGroupRequest,
@@ -112,18 +114,19 @@ impl GroupManager {
         v1::AskGroupResponse { answer: Some(answer), in_region: 0 }
     }
 
-    /// Asks another region for one that does not reach it.
+    /// Relays a query for a region that cannot reach the target region directly.
     async fn pass_on(&self, request: v1::AskGroupRequest) -> v1::AskGroupResponse {
         let in_region = request.in_region;
         let nodes = self.reads().nodes_in(|region| u32::from(region.0) == in_region);
-        // That region answers by itself, so nothing is passed on twice.
+        // Clear `in_region`, so that the target responds itself and nothing is relayed twice.
         let asked = self.ask_nodes(nodes, v1::AskGroupRequest { in_region: 0, ..request });
         let answer = tokio::time::timeout(FAR_WITHIN, asked).await.ok().flatten();
         let answer = answer.unwrap_or_else(|| Answer::Error(not_leader().into()));
         v1::AskGroupResponse { answer: Some(answer), in_region }
     }
 
-    /// Waits until the other regions have heard of a global group, as far as they answer: a member there would make one for its region.
+    /// Waits, up to a timeout, until the other regions have seen a global group. Until then, a member there would
+    /// create a regional group.
     pub(crate) async fn until_known_elsewhere(&self, id: &GroupId) {
         let until = Instant::now() + KNOWN_WITHIN;
         let known = self.other_regions().into_iter().map(|region| async move {
@@ -134,13 +137,14 @@ impl GroupManager {
         join_all(known).await;
     }
 
-    /// Those that have nodes: nobody is waited for in vain.
+    /// Returns the other regions that have nodes. An empty region would never respond.
     fn other_regions(&self) -> BTreeSet<RegionId> {
         let (state, home) = (self.catalog().state(), self.host().home().region);
         state.nodes().map(|node| node.region).filter(|region| *region != home).collect()
     }
 
-    /// What the other regions say of a group. `works`: members of this one have it, and whoever stands by is to leave it to them.
+    /// Queries all other regions about a group. `is_active_here` tells standby regions that this region has active
+    /// members, so they must not take over.
     pub(crate) async fn ask_regions(&self, id: &GroupId, works: bool) -> Words {
         let works_in: u32 = if works { self.host().home().region.0.into() } else { 0 };
         let asked = self.other_regions().into_iter();
@@ -148,7 +152,7 @@ impl GroupManager {
             .await
     }
 
-    /// What another region says of a group; none: nothing, or that it has no such group.
+    /// Returns a region's report on a group, or `None` if the region is unreachable or has no such group.
     pub(crate) async fn group_seen_in(&self, region: RegionId, id: &GroupId) -> Option<Word> {
         self.word_of_region(region, id, 0).await.ok().flatten().filter(|word| word.deleted_term.is_none())
     }
@@ -184,7 +188,7 @@ impl GroupManager {
         }
     }
 
-    /// The first word of these nodes on how a group is in the region that is meant, or that there is none.
+    /// Queries `nodes` concurrently, and returns the first definitive response about the target region.
     async fn ask_nodes(&self, nodes: Vec<NodeId>, request: v1::AskGroupRequest) -> Option<Answer> {
         let in_region = request.in_region;
         let ask = |node| {
@@ -198,7 +202,7 @@ impl GroupManager {
     }
 }
 
-/// The first that is something.
+/// Returns the first result that is `Some`.
 async fn first<T>(mut asked: FuturesUnordered<impl Future<Output = Option<T>>>) -> Option<T> {
     while let Some(answer) = asked.next().await {
         if answer.is_some() {
@@ -208,7 +212,7 @@ async fn first<T>(mut asked: FuturesUnordered<impl Future<Output = Option<T>>>) 
     None
 }
 
-/// Others say that they do not know.
+/// Whether the response is the group or GROUP_NOT_FOUND. Any other response means that the node does not know.
 fn is_word(answer: &Answer) -> bool {
     match answer {
         Answer::Group(_) => true,
@@ -217,7 +221,7 @@ fn is_word(answer: &Answer) -> bool {
     }
 }
 
-/// A question to whoever coordinates the group.
+/// Builds a request for the group's coordinator.
 pub(super) fn request_of(id: &GroupId, ask: Ask) -> v1::AskGroupRequest {
     v1::AskGroupRequest {
         tenant: id.tenant.0,

@@ -1,6 +1,6 @@
-//! What the node does that coordinates a group: it leads the shard whose log keeps it.
+//! Handles requests on the coordinator of a group, which is the leader of the shard that stores it.
 //!
-//! In: what members and operators want. Out: answers, once the log has kept what they tell of.
+//! A response is sent only after the state that it reports is committed.
 
 mod colocation;
 mod commit;
@@ -39,12 +39,12 @@ use crate::queue::load::restore_queue;
 use crate::runtime::coordinator::{Cell, Coordinator, Standing, State, Work};
 use crate::runtime::keeper::{NotKept, Ticket};
 
-/// Members of a group: each change of one is told to the log with all of them.
+/// Maximum number of members per group. Every membership change writes the full member list to the log.
 const MEMBERS: usize = 1000;
-/// How long an answer of a global group waits at most: other regions are looked at between answers.
+/// Long-poll limit for global groups, because other regions are checked only between responses.
 const GLOBAL_WAIT: Duration = Duration::from_secs(1);
 
-/// What is asked, and of which group.
+/// The context of one request to a group on its coordinator.
 struct Asked<'a> {
     manager: &'a GroupManager,
     coordinator: Arc<Coordinator>,
@@ -53,15 +53,14 @@ struct Asked<'a> {
     start: Cursor,
     stream: StreamName,
     partitions: u32,
-    /// The stream's earlier partition counts.
     grown_from: Vec<u32>,
 }
 
-/// What came of a member's sign of life.
+/// The result of applying a member's heartbeat.
 enum Heard {
-    /// Another region has the group. Without a name there is none, and the member leaves.
+    /// The group is active in the named region. The name is empty if a member leaves a group that does not exist.
     StandsBy(String),
-    /// `is_new`: the group did not know the member.
+    /// The group is active in this region. `is_new` is set if the member has just joined.
     Has { is_new: bool, is_global: bool },
 }
 
@@ -78,10 +77,10 @@ impl GroupManager {
         Now { instant: Instant::now(), time: self.clock().now() }
     }
 
-    /// Answers as the group's coordinator.
+    /// Handles a request as the group's coordinator.
     ///
     /// # Errors
-    /// NOT_LEADER: it is another node.
+    /// NOT_LEADER if another node is the coordinator.
     pub(crate) async fn coordinate(
         &self,
         id: GroupId,
@@ -125,7 +124,7 @@ impl GroupManager {
         let (stream, grown_from) = (stream.name.clone(), stream.grown_from.clone());
         let asked = Asked { manager: self, coordinator, cell, id, start, stream, partitions, grown_from };
         asked.cell.state.get_or_try_init(|| asked.load(&leader)).await?;
-        // Who leaves does not wait for regions that are down, or have this one take the group over.
+        // A leaving member neither waits for unreachable regions nor triggers a takeover.
         if !leaves && !asked.is_left_to(request.works_in)? {
             asked.look_elsewhere(only_looks).await?;
         }
@@ -144,7 +143,7 @@ impl GroupManager {
             _ => {}
         }
         if asked.state()?.work.is_some() {
-            // After a start nobody may have asked yet.
+            // After a restart, the queue's tasks may not be running yet.
             asked.desk()?.begin(false)?;
             match ask {
                 Ask::Heartbeat(_) | Ask::Commit(_) => {
@@ -165,7 +164,7 @@ impl GroupManager {
             }
             Ask::Create(create) => asked.create(&create).await.map(Answer::Group),
             Ask::Update(update) => Box::pin(asked.update(&update)).await.map(Answer::Updated),
-            // Another region names no stream, and is not answered by asking others in turn.
+            // A query from another region has no stream set, and must not trigger further remote queries.
             Ask::Get(get) => asked.get(get.stream.is_some()).await.map(Answer::Group),
             Ask::Reset(reset) => {
                 asked.reset(reset.dry_run).await.map(|before| Answer::Before(before.to_bytes().into()))
@@ -186,7 +185,7 @@ impl GroupManager {
 }
 
 impl Asked<'_> {
-    /// What the logs have of the group.
+    /// Loads the group's state from the logs.
     async fn load(&self, leader: &ShardHandle) -> Result<Mutex<State>, ApiError> {
         self.coordinator.memory.check_for_groups()?;
         until_applied(leader).await?;
@@ -202,7 +201,7 @@ impl Asked<'_> {
         let mut said = BTreeMap::new();
         if found.stored.scope == i32::from(v1::GroupScope::Global) {
             let words = manager.ask_regions(&self.id, false).await;
-            // While this region was away, another may have taken the group over.
+            // Another region may have taken the group over while this one was down.
             if let Some((other, _)) = standing::active(&words, v1::GroupScope::Global) {
                 return Ok(Mutex::new(State::new(None, term, Standing::There(other, Instant::now()))));
             }
@@ -226,7 +225,7 @@ impl Asked<'_> {
             group.hear_regions(&said, Moment { now, last: &last });
             self.follow_growth(group);
             group.resume(self.partitions, now);
-            // The group's own row comes last: once it is in this log, nobody looks for the others elsewhere.
+            // Write the group's row last: once it is in this log, the other rows are no longer looked up elsewhere.
             self.coordinator.keep_work(&self.id, &mut state);
             if found.shard == leader.id {
                 self.coordinator.keep_group(&self.id, &mut state, &self.cell);
@@ -237,7 +236,7 @@ impl Asked<'_> {
         Ok(Mutex::new(state))
     }
 
-    /// The same of a work queue.
+    /// Loads the group's work queue, or returns `None` for a plain consumer group.
     async fn load_queue(&self, group: &Group, shard: ShardId) -> Result<Option<Work>, ApiError> {
         let Some(settings) = group.queue.clone() else { return Ok(None) };
         let begins = (settings, group.term, group.start.clone());
@@ -249,7 +248,7 @@ impl Asked<'_> {
         Ok(Some(Work::new(queue)))
     }
 
-    /// Has the log keep the group with all positions, which it has from another one.
+    /// Writes the group and all its positions to this shard's log, after they were loaded from another log.
     fn keep_all(&self, state: &mut State) {
         let Some(group) = &state.group else { return };
         let positions =
@@ -296,7 +295,7 @@ impl Asked<'_> {
         self.coordinator.keeper.until_kept(ticket).await.map_err(not_kept)
     }
 
-    /// The group; one that is not there yet is made.
+    /// Returns the group, creating it if necessary, and whether it already existed.
     fn group_or_new<'a>(
         &self,
         state: &'a mut State,
@@ -325,10 +324,9 @@ impl Asked<'_> {
         Ok((group, existed))
     }
 
-    /// Takes a sign of life.
     fn hear(&self, sign: Sign, scope: v1::GroupScope) -> Result<Heard, ApiError> {
         let mut state = self.state()?;
-        // Also while another region has the group: this one may go on a moment later.
+        // Track departures even while the group is active elsewhere, because this region may take over soon.
         if !state.departed.hear(&sign, Instant::now()) {
             let message = format!(
                 "member {} has left the group: use a new random UUID each time a member joins",
@@ -343,7 +341,7 @@ impl Asked<'_> {
             return Ok(Heard::StandsBy(String::new()));
         }
         if state.group.is_none() && sign.knows > 0 {
-            // It was deleted under its members: where it begins anew is for whoever asks to find out.
+            // The group was deleted while it had members. The caller decides where a new group starts.
             return Err(not_found(&self.id));
         }
         let (group, existed) = self.group_or_new(&mut state, scope, Reason::InvalidArgument)?;
@@ -386,7 +384,7 @@ impl Asked<'_> {
         let until = tokio::time::Instant::now() + if is_global { wait.min(GLOBAL_WAIT) } else { wait };
         let mut catalog = self.manager.catalog().changed();
         loop {
-            // Before it is looked at: what comes after wakes.
+            // Mark both as seen before reading the state, so that no later change is missed.
             changed.borrow_and_update();
             catalog.borrow_and_update();
             let (answer, ticket) = {
@@ -400,7 +398,7 @@ impl Asked<'_> {
                 ((has_news || is_over).then(|| self.has(group, &member, timeout)), state.ticket)
             };
             if let Some(answer) = answer {
-                // Nobody is told what another coordinator might not know, or has changed.
+                // Never return an assignment that a new coordinator might not know, or might have changed.
                 self.until_kept(ticket).await?;
                 if !answer.partitions.is_empty() {
                     self.coordinator.until_confirmed().await.map_err(not_kept)?;
@@ -417,7 +415,8 @@ impl Asked<'_> {
         }
     }
 
-    /// Whether the stream has grown since the request came. The member's subscription then waits for its next heartbeat.
+    /// Whether the stream has gained partitions since the request arrived. The member's subscription then waits for its
+    /// next heartbeat.
     fn has_grown(&self) -> bool {
         let catalog = self.manager.catalog().state();
         catalog.stream(self.id.stream).is_some_and(|row| row.settings.partitions > self.partitions)
@@ -452,7 +451,8 @@ impl Asked<'_> {
             cursor: group.cursor(|partition| partitions.contains(&partition)).to_bytes().into(),
             next_within_ms: next_within_ms(timeout, group.is_global),
             active_region: String::new(),
-            // The count that this assignment was made for; the stream may have grown since the request came.
+            // The count that this assignment was made for. The stream may have gained partitions since the request
+            // arrived.
             stream_partitions: group.owned.len() as u32,
         }
     }
@@ -518,7 +518,7 @@ impl Asked<'_> {
         }
     }
 
-    /// The work queue.
+    /// Returns a handle to the work queue. Fails if the group is missing, not a queue, or active in another region.
     fn desk(&self) -> Result<Desk, ApiError> {
         let state = self.state()?;
         if let Some(region) = self.active_elsewhere(&state) {
@@ -536,7 +536,7 @@ impl Asked<'_> {
         })
     }
 
-    /// Makes a work queue, or changes its settings; none: one that is there keeps its own.
+    /// Creates a work queue or updates its settings. With `None`, an existing queue keeps its settings.
     async fn put_queue(&self, asked: Option<v1::QueueSettings>) -> Result<v1::PutQueueResponse, ApiError> {
         let is_change = asked.is_some();
         let settings = complete(asked.unwrap_or_default(), &self.stream, &self.id.name).map_err(invalid)?;
@@ -576,7 +576,7 @@ impl Asked<'_> {
         Ok(v1::PutQueueResponse { settings: Some(settings), existed })
     }
 
-    /// What the coordinator knows of the group.
+    /// Builds the API description of the group from the coordinator's state.
     fn shown(&self, state: &State) -> Option<v1::Group> {
         if let Some(active_region) = self.active_elsewhere(state) {
             let scope = v1::GroupScope::Global.into();
@@ -615,7 +615,7 @@ impl Asked<'_> {
         })
     }
 
-    /// The group, if nobody works for it.
+    /// Returns the group, or fails with GROUP_IN_USE if it has active members or workers.
     fn unused<'a>(&self, state: &'a mut State, what: &str) -> Result<&'a mut Group, ApiError> {
         if let Some(region) = self.active_elsewhere(state) {
             return Err(stands_by(&region));
@@ -659,7 +659,7 @@ impl Asked<'_> {
         Err(ApiError::new(Reason::GroupInUse, message).retry_after(Duration::from_secs(1)))
     }
 
-    /// Has it go on from the start that was asked for. Where it was.
+    /// Moves the group to the requested start position, and returns its previous cursor.
     async fn reset(&self, dry_run: bool) -> Result<Cursor, ApiError> {
         let moves_queue = !dry_run && self.state()?.work.is_some();
         let start = if moves_queue {
@@ -683,7 +683,7 @@ impl Asked<'_> {
             self.coordinator.keep_group(&self.id, &mut state, &self.cell);
             (before, state.ticket)
         };
-        // Workers that wait go on where it does.
+        // Wake the waiting workers, so that they continue from the new position.
         self.cell.free.notify_waiters();
         self.until_kept(ticket).await?;
         Ok(before)
@@ -705,7 +705,7 @@ impl Asked<'_> {
             let group = self.unused(&mut state, "delete")?;
             let (term, is_global) = (group.rank(), group.is_global);
             (state.group, state.work, state.term) = (None, None, term);
-            // First that it is gone: without its positions it would begin anew.
+            // Write the tombstone first: a group that lost only its positions would start over.
             let mut rows = vec![deleted(&self.id, term, is_global)];
             rows.extend(others.into_iter().map(|key| KeptRow { key, value: Bytes::new() }));
             state.ticket = self.coordinator.keeper.keep(rows);
@@ -715,7 +715,8 @@ impl Asked<'_> {
         Ok(true)
     }
 
-    /// A worker that waits would make the queue anew, and handle the stream from its start. Of one that has just ended the node hears in a moment.
+    /// Fails if a worker is waiting, because it would recreate the queue and reprocess the stream from the start.
+    /// Allows a second for the node to notice a worker that has just stopped.
     async fn check_nobody_waits(&self) -> Result<(), ApiError> {
         let until = Instant::now() + Duration::from_secs(1);
         while self.cell.waiting.load(Ordering::Relaxed) > 0 || self.is_between_polls()? {
@@ -731,7 +732,7 @@ impl Asked<'_> {
         Ok(())
     }
 
-    /// The keys of what the log keeps of the group besides its own row.
+    /// Returns the keys of all the group's rows except the group row itself.
     async fn other_rows(&self) -> Result<Vec<Bytes>, ApiError> {
         let shard = self.coordinator.leader.id;
         until_applied(&self.coordinator.leader).await?;
@@ -745,10 +746,10 @@ impl Asked<'_> {
     }
 }
 
-/// What a work queue has besides, and in place of what a group has.
+/// Adds a work queue's fields to a group description, overriding those that differ for queues.
 fn with_work(group: v1::Group, queue: &Queue, manager: &GroupManager) -> v1::Group {
     let members = queue::members(queue, group.scope() == v1::GroupScope::Global);
-    // The node that asked counts these off the lag.
+    // The requesting node subtracts these settled events from the lag.
     let settled = queue.settled_behind().into_iter().map(|(partition, events)| v1::GroupPartition {
         partition: partition.0,
         lag: Some(v1::GroupLag { events, ..v1::GroupLag::default() }),
@@ -765,12 +766,12 @@ fn with_work(group: v1::Group, queue: &Queue, manager: &GroupManager) -> v1::Gro
     }
 }
 
-/// Members of a global group hear soon that another region may work, too.
+/// Global groups use a short interval, so that members learn quickly when another region may be active too.
 fn next_within_ms(session: Duration, is_global: bool) -> u64 {
     millis(if is_global { GLOBAL_WAIT.min(session / 3) } else { session / 3 })
 }
 
-/// The service has checked that the times are possible.
+/// Splits a request into the heartbeat and its long-poll timeout. The service has already validated the durations.
 fn sign_of(request: v1::HeartbeatRequest) -> (Sign, Duration) {
     let wait = Duration::from_millis(request.wait_ms);
     let sign = Sign {

@@ -1,7 +1,8 @@
-//! Reads the state of a group from this region's copies of the logs, page by page, without asking its coordinator.
+//! Reads the state of a group from this region's replicas and mirrors of the logs, page by page, without involving its
+//! coordinator.
 //!
-//! The queue keeps running meanwhile. Its parts are read in the order settled events, dead letters, jobs, so that a job that moves between
-//! two pages is restored as unfinished.
+//! The queue keeps running meanwhile. Its parts are read in the order settled events, dead letters, jobs, so that a job
+//! that moves between two pages is restored as unfinished.
 
 use meridian_batch::{Limits, decode, outside_transaction};
 use meridian_coordination::export;
@@ -30,7 +31,7 @@ const PAGE_ROWS: usize = 50;
 /// Bytes of a dead-letter stream per page.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// One page of the state of the group that `region` has under this name.
+/// Returns one page of the state of the group `id` in `region`.
 pub async fn export_group(
     manager: &GroupManager,
     id: &GroupId,
@@ -151,7 +152,8 @@ async fn export_letters(
     Ok(None)
 }
 
-/// The queue's own letters in these batches. Other queues, and a deleted queue of the same name, may share the stream.
+/// Converts this queue's dead letters in `batches` to jobs. Other queues, and a deleted queue of the same name, may
+/// share the stream.
 fn dead_jobs(
     id: &GroupId,
     created_ms: u64,

@@ -1,6 +1,7 @@
-//! Finds a group in the logs: this region's, those of its past incarnations, and those of regions that share a global group.
+//! Looks up a group in the logs of this region, of its past incarnations, and of the regions that share a global group.
 //!
-//! Of what several logs say the highest term counts; of the same term what the region with the lower number says, and the later incarnation.
+//! If several logs have the group, the highest term wins. Ties go to the region with the lower id, then to the later
+//! incarnation.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,10 +20,10 @@ use crate::manager::GroupManager;
 use meridian_metadata::catalog::RegionRow;
 use meridian_reads::kept_rows::{ByShard, Wanted};
 
-/// So many of a queue's rows fit into a message in any case.
+/// Rows per page. This many rows of a queue always fit into one message.
 const ROWS_AT_ONCE: usize = 100;
 
-/// A group as a log has it.
+/// A stored group and the shard whose log it was read from.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {
     pub shard: ShardId,
@@ -30,7 +31,7 @@ pub(crate) struct Found {
 }
 
 impl Found {
-    /// The greater one counts.
+    /// Returns the precedence of this record. The record with the greatest rank wins.
     pub fn rank(&self) -> (u64, Reverse<RegionId>, Origin) {
         let Origin { region, .. } = self.shard.origin;
         (self.term(), Reverse(region), self.shard.origin)
@@ -42,21 +43,23 @@ impl Found {
     }
 }
 
-/// A global group needs a higher term than this: otherwise the row of a deleted regional group would hide it in that region.
-/// The regions' answers cover rows that have not been mirrored yet.
+/// Returns the term that a global group must exceed. Otherwise the row of a deleted regional group would hide it in
+/// that region.
+///
+/// The regions' replies cover rows that have not been mirrored yet.
 pub(super) fn highest_term(namesakes: &BTreeMap<RegionId, Found>, words: &Words) -> u64 {
     let deleted = words.iter().filter_map(|(_, word)| word.as_ref().ok()?.as_ref()?.deleted_term);
     namesakes.values().map(Found::term).chain(deleted).max().unwrap_or_default()
 }
 
-/// Waits until all that an earlier coordinator told, here or elsewhere, is in the index of the node that leads the shard.
+/// Waits until the shard leader's index contains everything that an earlier coordinator, on any node, has acknowledged.
 pub(super) async fn until_applied(leader: &ShardHandle) -> Result<(), ApiError> {
     let committed = leader.read().await.map_err(|_| not_leader())?;
     leader.watch().wait_for(|shown| shown.applied >= committed).await.map_err(|_| not_leader())?;
     Ok(())
 }
 
-/// A group's own row.
+/// Returns the query for a group's main row.
 fn row_of(id: &GroupId) -> Wanted {
     Wanted { prefix: id.group_key(), after: None, limit: 1 }
 }
@@ -69,17 +72,19 @@ fn found_in(rows: ByShard) -> impl Iterator<Item = Found> {
 }
 
 impl GroupManager {
-    /// This region's shard whose log keeps a group.
+    /// Returns the shard of this region that stores a group.
     pub fn shard_of_group(&self, id: &GroupId) -> ShardId {
         let home = self.host().home();
         let shards = self.catalog().state().region(home.region).map_or(1, |row| row.shards);
         ShardId { origin: home, no: shard_of_group(id.tenant, &id.name, shards) }
     }
 
-    /// What counts of a group for this region; none: nobody has ever heard of it. For the group's coordinator, which has all that its own log keeps.
+    /// Returns the record of a group that applies in this region, or `None` if no log has it. Only the group's
+    /// coordinator may call this, because its copy of the local log is complete.
     ///
     /// # Errors
-    /// SHARD_UNREACHABLE: it is not found where there is an answer, and a log that may have it gives none. It must not begin anew then.
+    /// SHARD_UNREACHABLE if no reachable log has the group and an unreachable one might. The group must not be
+    /// recreated in that case.
     pub(crate) async fn find_group(&self, id: &GroupId) -> Result<Option<Found>, ApiError> {
         let own = self.reads().kept_here(vec![self.shard_of_group(id)], row_of(id)).await?;
         let (others, silent) = self.find_in_other_logs(id).await?;
@@ -90,7 +95,8 @@ impl GroupManager {
         }
     }
 
-    /// Whether another log has the group as one that is there, so that its deletion has to stay known. Who does not answer may have it.
+    /// Returns whether another log has the group as not deleted, so that its tombstone must be retained. An unreachable
+    /// log counts as having it.
     pub(super) async fn is_in_other_logs(&self, id: &GroupId) -> Result<bool, ApiError> {
         let (others, silent) = self.find_in_other_logs(id).await?;
         Ok(silent.is_some() || others.iter().any(|found| !found.stored.deleted))
@@ -116,25 +122,26 @@ impl GroupManager {
         shards.filter(|shard| *shard != own).collect()
     }
 
-    /// The group as other logs than its coordinator's have it, and one that may have it and does not answer.
+    /// Returns the group's records from all logs but the coordinator's, and one unreachable shard that might have the
+    /// group.
     async fn find_in_other_logs(&self, id: &GroupId) -> Result<(Vec<Found>, Option<ShardId>), ApiError> {
         let (others, home) = (self.other_logs(id), self.host().home().region);
         let rows = self.reads().kept_rows(others.clone(), &row_of(id)).await?;
         let heard: Vec<ShardId> = rows.iter().map(|(shard, _)| *shard).collect();
-        // Of a region that is new here nobody has a copy yet.
+        // No node has a mirror of a newly added region yet.
         let is_silent =
             |shard: &ShardId| !heard.contains(shard) && !self.region().holders(*shard).members.is_empty();
-        // Groups of one name in two regions are two groups, unless they say that they are one.
+        // Groups with the same name in two regions are distinct unless their scope is global.
         let is_ours = |found: &Found| {
             found.shard.origin.region == home || found.stored.scope == i32::from(v1::GroupScope::Global)
         };
         Ok((found_in(rows).filter(is_ours).collect(), others.into_iter().find(is_silent)))
     }
 
-    /// All rows of a shard whose keys begin so, for the group's coordinator.
+    /// Returns all rows of a shard whose keys start with `prefix`. Called by the group's coordinator.
     ///
     /// # Errors
-    /// SHARD_UNREACHABLE: silence is not nothing.
+    /// SHARD_UNREACHABLE if the shard does not respond, which must not be mistaken for an empty result.
     pub(crate) async fn rows_behind(
         &self,
         prefix: Vec<u8>,
@@ -160,13 +167,13 @@ impl GroupManager {
         }
     }
 
-    /// The rows of a group's positions, as far as somebody can tell them now.
+    /// Returns the rows that store a group's positions, or no rows if the shard is unreachable.
     pub(crate) async fn positions_of(&self, id: &GroupId, shard: ShardId) -> Result<Vec<KeptRow>, ApiError> {
         let wanted = Wanted { prefix: id.positions_key(), after: None, limit: PARTITIONS as usize };
         Ok(self.reads().kept_rows([shard], &wanted).await?.into_iter().flat_map(|(_, rows)| rows).collect())
     }
 
-    /// The region of this name; with an empty name, this node's.
+    /// Looks up a region by name. An empty name means this node's region.
     pub fn region_or_own(&self, name: &str) -> Result<std::sync::Arc<RegionRow>, ApiError> {
         let (state, home) = (self.catalog().state(), self.host().home().region);
         let is_meant =

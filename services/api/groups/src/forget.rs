@@ -1,4 +1,5 @@
-//! Has logs forget the rows of groups that are gone. Where many have gathered, the rest is written again, and nothing older counts any more.
+//! Compacts the stored state of groups. Once many rows of deleted groups have accumulated in a log, the live rows are
+//! rewritten and all older rows are discarded.
 
 use std::time::Duration;
 
@@ -15,14 +16,14 @@ use super::refusals::{not_kept, not_leader};
 use crate::manager::GroupManager;
 use meridian_reads::kept_rows::Wanted;
 
-/// How often the rows are counted of the shards that this node leads.
+/// Interval between row counts of the shards that this node leads.
 const COUNT_EVERY: Duration = Duration::from_secs(3600);
-/// Rows that are read at once, and written in one go: others of the shard wait for no more than these.
+/// Rows that are read and rewritten per step. Other writers to the shard wait for at most one step.
 const ROWS_AT_ONCE: usize = 500;
-/// Groups of which other logs are asked at once.
+/// Maximum number of groups that are looked up in other logs concurrently.
 const ASKS: usize = 16;
 
-/// Does so for ever.
+/// Periodically compacts the group state of the shards that this node leads. Never returns.
 pub async fn keep_logs_of_groups_short(manager: GroupManager) {
     let mut counts = tokio::time::interval(COUNT_EVERY);
     counts.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -43,7 +44,7 @@ pub async fn keep_logs_of_groups_short(manager: GroupManager) {
 async fn forget_rows(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
     let Route::Here(leader) = manager.region().route(shard) else { return Err(not_leader()) };
     until_applied(&leader).await?;
-    // Whatever is written from now on stays.
+    // Rows written after this point survive the compaction.
     let through = leader.progress().applied;
     let census = count_rows(manager, shard).await?;
     if !census.is_worth_it() {
@@ -89,7 +90,7 @@ async fn count_rows(manager: &GroupManager, shard: ShardId) -> Result<Census, Ap
     Ok(census)
 }
 
-/// The next rows of a shard that this node leads.
+/// Returns the next page of rows of a shard that this node leads.
 async fn rows_after(
     manager: &GroupManager,
     shard: ShardId,
@@ -100,7 +101,7 @@ async fn rows_after(
     Ok(rows.into_iter().flat_map(|(_, rows)| rows).collect())
 }
 
-/// Behind which key the next rows are; none: these were the last.
+/// Returns the key after which the next page starts, or `None` if `rows` is the last page.
 fn next_of(rows: &[KeptRow]) -> Option<Vec<u8>> {
     rows.last().filter(|_| rows.len() == ROWS_AT_ONCE).map(|row| row.key.to_vec())
 }

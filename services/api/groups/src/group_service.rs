@@ -25,23 +25,24 @@ use crate::manager::GroupManager;
 use meridian_gateway::subscribe::latest::latest;
 use meridian_reads::kept_rows::Wanted;
 
-/// The longest name that a member has of itself, of its instance or its host.
+/// Maximum length of a member id, instance id or host name.
 const NAME_BYTES: usize = 255;
-/// The longest note beside a position.
+/// Maximum size of the metadata that is committed with a position.
 const NOTE_BYTES: usize = 4096;
-/// Of sessions, in milliseconds.
+/// Minimum and maximum session timeout.
 const SESSION: (u64, u64) = (1_000, 1_800_000);
 const SESSION_DEFAULT: u64 = 10_000;
 const PAGE: usize = 1000;
-/// Groups that are read of a shard at once. Each tells of all its members and partitions, and all have to fit into a message.
+/// Groups read from a shard per page. Each row lists all members and partitions of its group, and a page must fit into
+/// one message.
 const ROWS: usize = 200;
-/// Groups whose positions are read at once.
+/// Maximum number of groups whose positions are read concurrently.
 const READS: usize = 16;
 
 /// Implements GroupService.
 pub struct Groups(pub GroupManager);
 
-/// A group of a stream that the caller may read.
+/// A group's id and its stream, resolved after the caller was authorized to read it.
 pub struct Named {
     pub id: GroupId,
     pub row: Arc<StreamRow>,
@@ -59,7 +60,8 @@ impl Groups {
         Ok(Named { id: GroupId { tenant, name: name.into(), stream: row.id }, row })
     }
 
-    /// Where a group begins: a cursor that says so of every lane that there is, or nothing for the start.
+    /// Returns the encoded cursor at which a group starts. It covers every existing lane, or is empty for the earliest
+    /// position.
     pub(super) async fn start(
         &self,
         row: &StreamRow,
@@ -141,7 +143,7 @@ impl Groups {
         let Named { id, row } = self.named(request.stream.as_ref(), &request.group).await?;
         let of = Cursor::from_bytes(&request.cursor).map(|cursor| cursor.stream).ok();
         if of.is_some_and(|of| self.0.catalog().state().deleted_namesakes(&row).any(|before| before == of)) {
-            // Its member has not heard yet that the stream was deleted and made again.
+            // The member does not know yet that the stream was deleted and recreated.
             return Ok(v1::CommitResponse {
                 lost: request.holds.iter().map(|held| held.partition).collect(),
             });
@@ -256,7 +258,7 @@ impl Groups {
         };
         let (state, home) = (self.0.catalog().state(), self.0.region_or_own(&request.region)?.id);
         let shards = state.regions().flat_map(|region| {
-            // In each region one shard has all that have a name.
+            // In each region, all groups with the same name are in one shard.
             let only =
                 name.as_ref().map(|name| shard_of_group(principal.tenant, name.as_str(), region.shards));
             let all = region.origins().flat_map(|origin| region.shards_of(origin));
@@ -269,7 +271,7 @@ impl Groups {
         let wanted = Wanted { prefix, after, limit: ROWS };
         let rows =
             Box::pin(self.0.reads().confirmed_rows(shards.collect::<BTreeSet<ShardId>>(), &wanted)).await?;
-        // Behind the last row of a shard that has more, nothing is known.
+        // If a shard has more rows, the listing is complete only up to the last row that was read from it.
         let known_to = rows
             .iter()
             .filter(|(_, rows)| rows.len() == wanted.limit)
@@ -342,7 +344,8 @@ impl Groups {
             start if start.is_empty() => Cursor::start(row.id),
             start => cursor_of(&row, &start)?,
         };
-        // Dead letters that are to be tried anew lie before the cursor, and go with a reset. From the start they all come again.
+        // Redriven dead letters lie before the cursor, and a reset discards them. A reset to the start delivers them
+        // all again.
         let redriven = match self.0.ask_group(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await
         {
             Ok(Answer::Group(answer)) if after.lanes().any(|(_, next)| next.0 > 0) => {
@@ -370,7 +373,7 @@ impl Groups {
     }
 }
 
-/// A work queue has settled events behind its cursor.
+/// Subtracts from `lag` the events beyond a work queue's cursor that are already settled.
 fn count_off(lag: &mut v1::GroupLag, settled: u64) {
     let events = lag.events.saturating_sub(settled);
     let bytes = u128::from(lag.bytes) * u128::from(events) / u128::from(lag.events.max(1));
@@ -380,7 +383,7 @@ fn count_off(lag: &mut v1::GroupLag, settled: u64) {
     }
 }
 
-/// The last group of a page.
+/// Encodes the last group of a page as the page token.
 fn token_of(id: GroupId) -> String {
     format!("{}/{}", id.stream, id.name)
 }
@@ -394,7 +397,7 @@ fn key_of(tenant: TenantId, token: &str) -> Result<Vec<u8>, ApiError> {
         .group_key())
 }
 
-/// A cursor of this stream.
+/// Parses a cursor and checks that it belongs to the stream `row`.
 fn cursor_of(row: &StreamRow, bytes: &[u8]) -> Result<Cursor, ApiError> {
     let cursor =
         Cursor::from_bytes(bytes).map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;

@@ -1,4 +1,4 @@
-//! How far a group is behind: the events that its members will still be given.
+//! Computes a group's lag: the events that its members have yet to receive.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use meridian_reads::elsewhere::Holding;
 use meridian_reads::extents::Extent;
 use meridian_reads::lane_read::{LaneBatch, read_with_room};
 
-/// Lanes whose next event is looked at at once.
+/// Maximum number of lanes whose next event is looked up concurrently.
 const LOOKS: usize = 16;
-/// So much is read, so often, to find the next event that a reader gets.
+/// Size of each read when scanning past hidden batches for the next visible event.
 const HIDDEN_BYTES: usize = 1 << 20;
 const HIDDEN_READS: usize = 16;
 /// Timeout for asking other regions which events they hold.
 const OTHER_REGIONS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl GroupManager {
-    /// The lag of each partition, and of all.
+    /// Returns the lag of each partition and the total lag.
     pub async fn group_lag(
         &self,
         row: &StreamRow,
@@ -65,7 +65,8 @@ impl GroupManager {
         Ok((by_partition, all))
     }
 
-    /// The time before which this region's dropped events were stored. Unknown if it also limits the stream's size.
+    /// Returns the time before which this region's expired events were stored. `None` if the region also limits the
+    /// stream's size.
     fn dropped_before(&self, row: &StreamRow) -> Option<Timestamp> {
         let keeping = self.catalog().state().keeping(row.id, self.host().home().region);
         self.reads().kept_since(row.id).filter(|_| keeping.bytes.is_none())
@@ -89,7 +90,8 @@ impl GroupManager {
         if !extents.iter().any(is_behind) {
             return Ok(extents);
         }
-        // The task outlives the timeout, so that unreachable nodes are noted and the next caller does not wait for them.
+        // The task outlives the timeout, so that unreachable nodes are recorded and the next caller does not wait for
+        // them.
         let manager = self.clone();
         let asked = tokio::spawn(async move { manager.reads().held_elsewhere(stream, &shards, None).await });
         let Ok(Ok(held)) = tokio::time::timeout(OTHER_REGIONS_TIMEOUT, asked).await else {
@@ -104,12 +106,13 @@ impl GroupManager {
         Ok(extents)
     }
 
-    /// Nobody commits markers and aborted events, so those that come next are no lag.
+    /// Advances `next` past transaction markers and aborted events. Consumers never commit those, so they do not count
+    /// as lag.
     pub(super) async fn past_hidden(&self, extent: &Extent, mut next: Offset) -> Offset {
         if !self.gateway().knows_transactions() {
             return next;
         }
-        // Mostly the very next one is an event.
+        // The first read is minimal, because the next offset is usually a visible event.
         for bytes in [1].into_iter().chain([HIDDEN_BYTES; HIDDEN_READS]) {
             if next >= extent.stable {
                 break;
@@ -139,7 +142,7 @@ fn extend_back(extent: &mut Extent, holdings: &[Holding], untrimmed: Offset) {
     (extent.bytes, extent.start) = (missing(extent, start).1, start);
 }
 
-/// Events from an offset on, and about how many bytes they are.
+/// Returns the number of events from `next` to the end of the extent, and their estimated size in bytes.
 fn missing(extent: &Extent, next: Offset) -> (u64, u64) {
     let held = extent.end.0.saturating_sub(extent.start.0);
     let events = extent.end.0.saturating_sub(next.0);
@@ -147,12 +150,12 @@ fn missing(extent: &Extent, next: Offset) -> (u64, u64) {
     (events, u64::try_from(bytes).unwrap_or(u64::MAX))
 }
 
-/// At least a millisecond: 0 says that there is none.
+/// Returns the age of an event. The minimum is 1, because 0 means that there is no event.
 fn age(now: Timestamp, stored: Timestamp) -> u64 {
     now.0.saturating_sub(stored.0).max(1)
 }
 
-/// How many events of a stream come again, and how many are left out, for who goes on from another place.
+/// Returns how many events are replayed and how many are skipped when a consumer moves from `before` to `after`.
 pub(crate) fn moved(extents: &[Extent], before: &Cursor, after: &Cursor) -> (u64, u64) {
     extents.iter().fold((0, 0), |(again, skipped), extent| {
         let within = |cursor: &Cursor| {

@@ -1,7 +1,7 @@
-//! What members, workers and operators want of consumer groups and work queues.
+//! Handles the requests of members, workers and operators for consumer groups and work queues.
 //!
-//! Flows in: their calls, at any node. Flows out: the answers of a group's coordinator, the node that leads the shard whose log keeps the group,
-//! and how far a group is behind. Must never tell anybody what the log has not kept.
+//! Any node accepts a request and routes it to the group's coordinator, which is the leader of the shard that stores
+//! the group. A response never exposes state that is not committed to the log.
 
 pub mod ask;
 mod coordinate;

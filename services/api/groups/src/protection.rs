@@ -1,7 +1,8 @@
-//! Refuses to delete a stream that has a protected group or queue in any region, because they are deleted with it.
+//! Rejects the deletion of a stream that has a protected group or queue in any region, because they would be deleted
+//! with it.
 //!
-//! The groups are found in this region's copies of the logs, so the check works while another region is down. It misses another region's
-//! protection until that has been replicated.
+//! The groups are read from this region's mirrors of the logs, so the check works while another region is down. It
+//! misses another region's protection until that has been replicated.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,11 +19,11 @@ use crate::manager::GroupManager;
 use meridian_reads::gather::SEEK_WITHIN;
 use meridian_reads::kept_rows::Wanted;
 
-/// Rows of groups that fit into one message.
+/// Number of group rows that fit into one message.
 const PAGE_ROWS: usize = 200;
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Names a protected group, and the command that turns its protection off.
+/// Returns a message that names a protected group and the command that turns its protection off.
 pub(super) fn how_to_unprotect(catalog: &Catalog, id: &GroupId, is_queue: bool, region: RegionId) -> String {
     let (kind, name) = (if is_queue { "queue" } else { "group" }, &id.name);
     let stream = catalog.stream(id.stream).map(|row| row.name.to_string()).unwrap_or_default();
@@ -43,11 +44,13 @@ fn is_superseded(row: &Found, namesakes: &[Found]) -> bool {
     })
 }
 
+/// Checks that no group or queue of `stream` has deletion protection.
+///
 /// # Errors
-/// CATALOG_REFUSED: a group or queue of the stream is protected. SHARD_UNREACHABLE: a log that may hold one cannot be read.
+/// CATALOG_REFUSED if one is protected. SHARD_UNREACHABLE if a log that may store one cannot be read.
 pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRow) -> Result<(), ApiError> {
     let catalog = manager.catalog().state();
-    // The catalog refuses to delete a stream that is protected itself.
+    // If the stream itself is protected, the catalog rejects the deletion.
     if !catalog.has_level(FeatureLevel::V0_3) || stream.settings.deletion_protection {
         return Ok(());
     }
@@ -63,7 +66,7 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
     for (id, rows) in &groups {
         for row in rows {
             let region = row.shard.origin.region;
-            // Nobody could turn the protection off in a region without nodes.
+            // Protection cannot be turned off in a region without nodes, so it is ignored there.
             let has_nodes = || catalog.nodes().any(|node| node.region == region);
             if !row.stored.deletion_protection || is_superseded(row, rows) || !has_nodes() {
                 continue;
@@ -78,7 +81,7 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
     Ok(())
 }
 
-/// The rows that one shard has of a stream's groups.
+/// Returns the records of a stream's groups that one shard stores.
 async fn groups_in_shard(
     manager: &GroupManager,
     stream: &StreamRow,
@@ -88,7 +91,7 @@ async fn groups_in_shard(
     let (mut groups, deadline) = (Vec::new(), Instant::now() + SEEK_WITHIN);
     loop {
         let Some((_, rows)) = manager.reads().confirmed_rows([shard].into(), &wanted).await?.pop() else {
-            // The shards of a new region have no copy here yet.
+            // The shards of a new region are not mirrored here yet.
             if manager.region().holders(shard).members.is_empty() {
                 return Ok(groups);
             }
@@ -107,7 +110,8 @@ async fn groups_in_shard(
     }
 }
 
-/// Whether another region says that its group is deleted or no longer protected, which the copy of its log may not show yet.
+/// Returns whether another region confirms that its group is deleted or no longer protected. The mirror of its log may
+/// not show that yet.
 async fn confirms_unprotected(manager: &GroupManager, id: &GroupId, region: RegionId) -> bool {
     let words = manager.ask_regions(id, false).await;
     let Some((_, Ok(word))) = words.into_iter().find(|(asked, _)| *asked == region) else { return false };

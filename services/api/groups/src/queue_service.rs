@@ -24,13 +24,12 @@ use crate::queue::exposure::exposes_dead_letters;
 use meridian_gateway::gateway::quota_table::limit::FETCHING;
 use meridian_gateway::quotas::counting::count_read;
 
-/// Events that are leased, or settled, at once.
+/// Maximum number of events that one request leases or settles.
 const EVENTS: usize = 1000;
-/// How long a worker may wait for an event, in milliseconds.
+/// Maximum time that a worker may wait for an event.
 const WAIT: u64 = 20_000;
-/// The longest name that a worker has of itself.
 const NAME_BYTES: usize = 255;
-/// The longest id of a call or a worker.
+/// Maximum length of a call id or a worker id.
 const CALL_ID_BYTES: usize = 64;
 
 /// Implements QueueService.
@@ -85,7 +84,7 @@ impl Queues {
         }
     }
 
-    /// The group or queue as this region sees it.
+    /// Returns the group or queue as this region sees it.
     async fn find(&self, id: &GroupId) -> Result<Option<v1::Group>, ApiError> {
         match self.0.ask_group(id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
             Ok(Answer::Group(answer)) => Ok(answer.group),
@@ -123,7 +122,8 @@ impl Queues {
         Err(ApiError::new(Reason::NotLeader, message).with("region", home).retry_after(RETRY_AFTER))
     }
 
-    /// Whoever chooses a stream for dead letters has the queue publish there.
+    /// Checks that the caller may publish to the chosen dead-letter stream, since the queue publishes there on its
+    /// behalf.
     fn may_publish(&self, row: &StreamRow, stream: &str) -> Result<(), ApiError> {
         let Some(principal) = self.0.gateway().principal() else { return Ok(()) };
         let state = self.0.catalog().state();
@@ -173,7 +173,7 @@ impl Queues {
         Box::pin(self.check_region(&id, &request.region, request.failed_over)).await?;
         self.0.gateway().check_room(self.0.shard_of_group(&id))?;
         self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
-        // A worker that is ready to wait for events waits for its quota as well.
+        // The worker's wait time also covers waiting for its quota.
         let (began, patience) = (Instant::now(), Duration::from_millis(request.wait_ms));
         self.0.gateway().until_turn(id.tenant, FETCHING, patience).await?;
         request.wait_ms = request.wait_ms.saturating_sub(millis(began.elapsed()));
@@ -229,7 +229,7 @@ impl Queues {
     }
 }
 
-/// Its key, its value and its headers.
+/// Returns the total size of an event's key, value and headers.
 fn bytes_of(event: &v1::StoredEvent) -> u64 {
     let length = |part: &Option<bytes::Bytes>| part.as_ref().map_or(0, bytes::Bytes::len);
     let headers: usize = event.headers.iter().map(|header| header.key.len() + length(&header.value)).sum();

@@ -1,4 +1,4 @@
-//! What a group's coordinator answers where it cannot do what was asked.
+//! Constructors for the errors that a group's coordinator returns.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ pub fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::InvalidArgument, message)
 }
 
-/// Members have partitions, and a queue has none to give.
+/// Returns the error for a consumer group request on a work queue, which has no partitions to assign.
 pub(crate) fn is_queue(id: &GroupId, reason: Reason) -> ApiError {
     let message = format!(
         "group {} is a work queue, not a consumer group. To process the queue, use `meridian queue work` \
@@ -58,17 +58,17 @@ pub(crate) fn is_no_queue(id: &GroupId) -> ApiError {
     invalid(message)
 }
 
-/// A group's or a queue's name, by the same rules as all that has one.
+/// Validates the name of a group or queue, by the same rules as other names.
 ///
 /// # Errors
-/// BAD_NAME, with the name that a group of Kafka's clients with this id has.
+/// BAD_NAME. The message includes the name that a Kafka group with this id has in Meridian.
 pub(crate) fn group_name(name: &str) -> Result<StreamName, ApiError> {
     StreamName::new(name).map_err(|mut error| {
         let (NameError::Empty { kind }
         | NameError::TooLong { kind, .. }
         | NameError::Character { kind, .. }
         | NameError::Start { kind, .. }) = &mut error;
-        // Else it speaks of a stream, and takes what is before a slash for a tenant.
+        // Otherwise the message refers to a stream and treats the part before a slash as a tenant.
         *kind = "group";
         let message = match group_ids::name_of(name) {
             Ok(escaped) => format!("{error}; in Meridian, the Kafka group with this id is named {escaped}"),

@@ -1,4 +1,5 @@
-//! Logs why producers of transactions are refused or fenced. They are told no more than a number, so this is where operators find the cause.
+//! Logs why transactional producers are rejected or fenced. Clients receive only an error code, so operators need the
+//! log to find the cause.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,23 +10,24 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use v1::transaction_response::Refusal;
 
-/// For so long the same is not said again of an id, and no more than so many lines are: clients ask again at once.
+/// Each id and reason is logged once per window, and the lines per window are capped, because clients retry
+/// immediately.
 const SAY_AGAIN: Duration = Duration::from_secs(60);
 const LINES: usize = 100;
 
-/// See the module.
+/// A rate-limited logger for transaction failures.
 #[derive(Default)]
 pub struct TransactionLog(Mutex<Said>);
 
 #[derive(Default)]
 struct Said {
     since: Option<Instant>,
-    /// Of which id, and what.
+    /// The transactional id and reason of each line logged in this window.
     lines: BTreeSet<(String, String)>,
 }
 
 impl TransactionLog {
-    /// Says that the coordinator has aborted a transaction.
+    /// Logs that the coordinator has aborted a transaction and fenced its producer.
     pub fn fenced(&self, fenced: &Fenced) {
         let Fenced { key: (tenant, id), producer, cause } = fenced;
         let why = match cause {
@@ -47,14 +49,14 @@ impl TransactionLog {
         }
     }
 
-    /// Says why a producer is refused, unless it is not or only has to ask again.
+    /// Logs why a producer's request was rejected. Successes and retriable errors are ignored.
     pub fn answered(&self, id: &str, principal: &str, answer: &Result<v1::TransactionResponse, ApiError>) {
         let why = match answer {
             Ok(answer) => why_refused(answer.refusal()),
             Err(error) => (!error.reason.is_passing()).then_some(error.message.as_str()),
         };
         let Some(why) = why else { return };
-        // It may be refused for its length.
+        // Truncate the id, which may have been rejected for its length.
         let id: String = id.chars().take(ID_BYTES).collect();
         if self.is_news(&id, why) {
             tracing::warn!(

@@ -1,4 +1,5 @@
-//! What the listener asks of the bus. The node answers with its gateway, tests with one in memory.
+//! The interface between the Kafka listener and the node. The node implements it with its gateway, and tests use an
+//! in-memory fake.
 
 use std::any::Any;
 use std::net::SocketAddr;
@@ -16,148 +17,149 @@ use meridian_wire::{ApiError, Reason, Rpc, v1};
 /// The other end of a connection.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    /// Where it comes from.
+    /// The client's socket address.
     pub address: SocketAddr,
-    /// Whom the certificate names that it has shown.
+    /// The identity in the client's TLS certificate, if it presented one.
     pub certificate: Option<String>,
 }
 
-/// How a client says who it is.
+/// The credentials that a client presents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shown {
-    /// Not at all, or by its certificate.
+    /// No credentials, apart from a TLS certificate if there is one.
     Nothing,
-    /// By an API key.
     Key(String),
 }
 
-/// The node's part for the listener.
+/// The node, as seen by the Kafka listener.
 pub trait Bus: Clone + Send + Sync + 'static {
-    /// What a client may do.
+    /// The handle for an authenticated client.
     type Caller: Caller;
 
-    /// Lets a client in.
+    /// Authenticates a client.
     ///
     /// # Errors
-    /// UNAUTHENTICATED: what is wrong with what it has shown, or that it has to show something.
+    /// UNAUTHENTICATED if the credentials are invalid, or are required and missing.
     fn sign_in(&self, peer: &Peer, shown: Shown) -> Result<Self::Caller, ApiError>;
 
-    /// The same by a proof of SCRAM that it has an API key. Gives what the client is answered, too.
+    /// Authenticates a client by a SCRAM proof of its API key. Also returns the server signature to send back.
     ///
     /// # Errors
-    /// UNAUTHENTICATED.
+    /// UNAUTHENTICATED if the proof is invalid.
     fn sign_in_by(&self, peer: &Peer, proof: &Proof) -> Result<(Self::Caller, Signature), ApiError>;
 }
 
-/// The bus on behalf of a client. Whatever it is asked, it looks whether the client may.
+/// Backend operations on behalf of one client. Every operation checks the client's permissions.
 pub trait Caller: Clone + Send + Sync + 'static {
-    /// Whether what the client was let in by counts still.
+    /// Checks that the client's credentials are still valid.
     ///
     /// # Errors
-    /// UNAUTHENTICATED: its key was revoked or has expired, or its account is gone.
+    /// UNAUTHENTICATED if its key was revoked or has expired, or its account was deleted.
     fn check_known(&self) -> Result<(), ApiError>;
 
-    /// What Kafka's clients know as a cluster: the nodes of this region.
+    /// Returns the cluster as Kafka clients see it, which consists of this region's nodes.
     fn world(&self) -> World;
 
     /// Calls a unary RPC of the client API, with the same authorization, quotas and auditing as over gRPC.
     fn call<R: Rpc>(&self, request: R) -> impl Future<Output = Result<R::Response, ApiError>> + Send;
 
-    /// The streams that the client may see, by name.
+    /// Returns the streams that the client may see, sorted by name.
     fn streams(&self) -> Vec<Arc<StreamView>>;
 
-    /// Their names alone, which take less.
+    /// Returns only the names of the visible streams, which is cheaper than [`Caller::streams`].
     fn names(&self) -> Names;
 
-    /// By what it is known whether these are the same as at another time, or as another client's.
+    /// Returns a key that is equal, across time and clients, only if the visible streams are the same.
     fn sight(&self) -> Sight;
 
-    /// One of them. A name that is unknown here is looked up again where that is decided.
+    /// Looks up a stream by name. A name unknown to this node is checked again with the catalog.
     ///
     /// # Errors
-    /// STREAM_NOT_FOUND, PERMISSION_DENIED.
+    /// STREAM_NOT_FOUND or PERMISSION_DENIED.
     fn stream(&self, name: &str) -> impl Future<Output = Result<Arc<StreamView>, ApiError>> + Send;
 
-    /// The same, from what this node knows now. It never waits for the catalog.
+    /// Like [`Caller::stream`], but uses only local state and never waits for the catalog.
     ///
     /// # Errors
-    /// As [`Caller::stream`].
+    /// Same as [`Caller::stream`].
     fn local_stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
         self.known(name)
             .ok_or_else(|| ApiError::new(Reason::StreamNotFound, format!("stream {name} does not exist")))
     }
 
-    /// One that this node knows and the client may see, without asking anybody: what every request does for each of its topics.
+    /// Returns a visible stream from local state. Every request calls this for each of its topics.
     fn known(&self, name: &str) -> Option<Arc<StreamView>> {
         self.streams().into_iter().find(|stream| stream.name.as_str() == name)
     }
 
-    /// The same by its id.
+    /// Returns a visible stream from local state, by ID.
     fn known_by_id(&self, id: StreamId) -> Option<Arc<StreamView>> {
         self.streams().into_iter().find(|stream| stream.id == id)
     }
 
-    /// Publishes a batch. Those of one partition keep the order in which the futures were polled first.
+    /// Publishes a batch. Batches for one partition are stored in the order in which their futures were first polled.
     fn publish(&self, batch: Publish) -> impl Future<Output = Result<Published, ApiError>> + Send;
 
     /// Whether the client may publish to a stream.
     fn may_publish(&self, stream: StreamId) -> bool;
 
-    /// Asks whoever decides on the transactions of the client's tenant.
+    /// Sends a request to the transaction coordinator of the client's tenant.
     fn transact(
         &self,
         request: v1::TransactionRequest,
     ) -> impl Future<Output = Result<v1::TransactionResponse, ApiError>> + Send;
 
-    /// Where this region's copies of a stream's lanes begin and end. With a time: and the first offset from then on.
+    /// Returns the start and end offsets of a stream's lanes in this region, and the first offset at or after `since`
+    /// if given.
     fn extents(
         &self,
         stream: &Arc<StreamView>,
         since: Option<Timestamp>,
     ) -> impl Future<Output = Result<Vec<Extent>, ApiError>> + Send;
 
-    /// A lower bound for the first batch of a lane with a timestamp of at least `time`, or without `time` for the batch with the highest
-    /// timestamp. It is exact unless such a batch was dropped. None: there never was one.
+    /// Returns a lower bound for the first batch of a lane with a timestamp of at least `time`, or without `time`, for
+    /// the batch with the highest timestamp. The bound is exact unless that batch was dropped. Returns `None` if there
+    /// never was such a batch.
     fn offset_at(
         &self,
         lane: Lane,
         time: Option<Timestamp>,
     ) -> impl Future<Output = Result<Option<Offset>, ApiError>> + Send;
 
-    /// The idempotent and transactional producers of a lane. All with an open transaction are among them.
+    /// Returns a lane's idempotent and transactional producers, including all with an open transaction.
     fn producers(&self, lane: Lane) -> impl Future<Output = Result<Vec<v1::LaneProducer>, ApiError>> + Send;
 
-    /// Reads on in lanes, each for itself, and at once: an answer may have no batches.
+    /// Reads each lane independently, without waiting for new events. A result may contain no batches.
     fn read(&self, wanted: Vec<Wanted>) -> impl Future<Output = Vec<Result<Given, ApiError>>> + Send;
 
-    /// Resolves once one of these lanes has more than it had at the last call of [`Caller::read`] for it, or a moment later. Dropping it is fine.
+    /// Resolves shortly after any of `lanes` has more events than at its last [`Caller::read`]. Cancel safe.
     fn until_grown(&self, lanes: &[Wanted]) -> impl Future<Output = ()> + Send;
 
-    /// For how long the client is to send no such request, as it is over a quota.
+    /// Returns how long the client must pause requests in this direction because it is over a quota.
     fn throttle(&self, _flow: Flow) -> Duration {
         Duration::ZERO
     }
 
-    /// Resolves once its quotas let the client's next such request be read.
+    /// Resolves once the client's quotas allow its next request in this direction to be read.
     fn until_turn(&self, _flow: Flow) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 
-    /// How many bytes of events its quotas let the client have in a second; none: any number.
+    /// Returns the client's egress quota in bytes per second, or `None` if unlimited.
     fn egress_limit(&self) -> Option<u64> {
         None
     }
 
-    /// An answer gives the client so many bytes of what [`Caller::read`] has read of a stream.
+    /// Records how many of the bytes that [`Caller::read`] returned for a stream were sent to the client.
     fn count_answered(&self, _stream: StreamId, _bytes: u64) {}
 
-    /// The tenant whose streams and groups the client sees: groups of one name in two tenants are two.
+    /// Returns the tenant whose streams and groups the client sees. Group names are scoped to a tenant.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT: it may act for several, and Kafka's protocol names none.
+    /// INVALID_ARGUMENT if the client may act for several tenants, since the Kafka protocol cannot name one.
     fn tenant(&self) -> Result<TenantName, ApiError>;
 
-    /// The node that looks after a group of this name: all nodes name the same one, but for moments after a change.
+    /// Returns the node that coordinates `group`. All nodes agree, except briefly after a change.
     fn coordinator(&self, group: &str) -> Option<NodeId>;
 
     /// Whether all nodes support stored group membership.
@@ -175,82 +177,76 @@ pub trait Caller: Clone + Send + Sync + 'static {
     }
 }
 
-/// Which way a request's events go.
+/// The direction in which a request moves events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flow {
-    /// The client publishes.
     In,
-    /// It reads.
     Out,
 }
 
 impl Flow {
-    /// The `throttle_time_ms` of an answer to a client.
+    /// Returns the `throttle_time_ms` for a response to `caller`.
     pub(crate) fn throttle_ms(self, caller: &impl Caller) -> i32 {
         i32::try_from(caller.throttle(self).as_millis()).unwrap_or(i32::MAX)
     }
 }
 
-/// See [`Caller::world`].
+/// The cluster as Kafka clients see it. See [`Caller::cluster_info`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct World {
-    /// The cluster's own name for itself.
+    /// The cluster's identifier.
     pub cluster: String,
-    /// The node that answers.
+    /// The node that serves the request.
     pub me: NodeId,
-    /// Nodes of this region with a Kafka listener, this one among them, by id.
+    /// The nodes of this region that have a Kafka listener, including this one, sorted by ID.
     pub brokers: Vec<Broker>,
     /// This region.
     pub region: RegionName,
-    /// All regions, this one among them.
+    /// All regions, including this one.
     pub regions: Vec<RegionName>,
-    /// A topic that is not there is made when a client names it, and wants that.
+    /// Whether a missing topic is created when a client requests that.
     pub creates_topics: bool,
     /// The highest `transaction.timeout.ms` that a producer may ask for.
     pub max_transaction_timeout_ms: u32,
 }
 
-/// See [`Caller::names`].
+/// The stream and region names visible to a client. See [`Caller::stream_names`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Names {
-    /// Of the streams that the client may see.
+    /// The streams that the client may see.
     pub streams: Vec<StreamName>,
-    /// The names of their other [`Writer`]s.
+    /// The names of the streams' other [`WriterRegion`]s.
     pub other_regions: Vec<RegionName>,
 }
 
-/// Clients with equal ones see the same streams.
+/// Identifies a set of visible streams. Clients with equal keys see the same streams.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sight {
-    /// Whose it is; empty: of whoever is not asked who it is.
+    /// The client's principal. Empty if authentication is off.
     pub of: String,
-    /// Rises with each change of streams, regions or grants, and with others.
+    /// Increases with every change to streams, regions or grants, and with some unrelated changes.
     pub revision: u64,
 }
 
-/// A node as Kafka's clients find it.
+/// A node's address as advertised to Kafka clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broker {
-    /// Which.
     pub node: NodeId,
-    /// What clients dial.
     pub host: String,
-    /// The port there.
     pub port: u16,
 }
 
-/// A stream.
+/// A stream as the Kafka listener sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamView {
-    /// Its id, which no other stream ever has.
+    /// The stream's ID, which is never reused.
     pub id: StreamId,
-    /// Its name.
     pub name: StreamName,
-    /// How many partitions it has.
+    /// The number of partitions.
     pub partitions: u32,
     /// Origins of the stream's lanes: this region first, then the others by name, then incarnations that a restore has closed.
     pub writers: Vec<Writer>,
-    /// By partition: the node that takes what is published, if one does now.
+    /// The current leader of each partition, if it has one.
     pub leaders: Vec<Option<NodeId>>,
     /// Rules that the topic configuration imposes on Kafka producers.
     pub rules: TopicRules,
@@ -261,7 +257,7 @@ pub struct StreamView {
 pub struct TopicRules {
     /// `cleanup.policy` includes `compact`, so events need keys.
     pub is_compacted: bool,
-    /// `compression.type`; none: batches keep the producer's codec.
+    /// `compression.type`. `None` if batches keep the producer's codec.
     pub codec: Option<Codec>,
     /// `message.timestamp.before.max.ms`
     pub max_past_ms: Option<u64>,
@@ -272,16 +268,17 @@ pub struct TopicRules {
 /// A region that writes lanes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Writer {
-    /// Its name, which is the prefix of its topics.
+    /// The region's name, which is the prefix of its topics.
     pub region: RegionName,
-    /// As what it writes.
+    /// The region and incarnation that identify its lanes.
     pub origin: Origin,
-    /// The region was restored since, so these lanes no longer grow.
+    /// Whether the region has since been restored, so that these lanes receive no more events.
     pub is_closed: bool,
 }
 
 impl Writer {
-    /// A region's incarnation before a restore: the first one of `us` is called `us-v1`. None: that name would be too long.
+    /// Describes a region's incarnation from before a restore. The first incarnation of `us` is named `us-v1`. Returns
+    /// `None` if that name would be too long.
     pub fn closed(region: &RegionName, origin: Origin) -> Option<Self> {
         let region = RegionName::new(format!("{region}-v{}", origin.incarnation.0)).ok()?;
         Some(Self { region, origin, is_closed: true })
@@ -291,73 +288,69 @@ impl Writer {
 /// A batch to be published.
 #[derive(Clone, Debug)]
 pub struct Publish {
-    /// Where to.
     pub stream: Arc<StreamView>,
-    /// To which partition.
     pub partition: Partition,
-    /// A RecordBatch v2 as the client made it.
+    /// A v2 `RecordBatch` as the client encoded it.
     pub batch: Bytes,
-    /// How long the client waits.
+    /// The client's request timeout.
     pub within: Duration,
     /// Fail with DURABILITY_UNAVAILABLE unless the stream's `min_regions` have the batch in time. The error has the detail `offset` if
     /// the batch was appended.
     pub require_regions: bool,
 }
 
-/// What became of it.
+/// The result of a successful publish.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Published {
-    /// The offset of its first event.
+    /// The offset of the batch's first event.
     pub first: Offset,
-    /// Nothing of its lane is kept before this offset, as far as the node knows without a look: the lane may begin later.
+    /// A lower bound for the lane's start offset, obtained without reading the index.
     pub start: Offset,
 }
 
-/// What this region has of a lane.
+/// The range of a lane that this region stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// Which.
     pub lane: Lane,
-    /// The first offset that is kept.
+    /// The first retained offset.
     pub start: Offset,
-    /// The one behind the last.
+    /// The offset after the last event.
     pub end: Offset,
-    /// Where the oldest open transaction begins, or the end.
+    /// The first offset of the oldest open transaction, or `end` if there is none.
     pub stable: Offset,
-    /// The first offset from the time on that was asked for; none: nothing is as late as that.
+    /// The first offset at or after the requested time. `None` if no event is that recent.
     pub at: Option<Offset>,
-    /// Bytes of the batches that this region keeps.
+    /// Total size of the batches that this region retains.
     pub bytes: u64,
 }
 
-/// A part of a lane that is to be read.
+/// A request to read part of a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// Which lane.
     pub lane: Lane,
-    /// The first offset.
+    /// The first offset to read.
     pub from: Offset,
-    /// About so many bytes; the first batch comes also if it is larger. 0: no batch, only where the lane begins and ends.
+    /// Approximate size limit. The first batch is returned even if it is larger. 0 returns only the lane's offsets.
     pub bytes: usize,
-    /// No batch from where a transaction is open.
+    /// Whether to stop at the first open transaction.
     pub only_stable: bool,
 }
 
-/// What is there of it.
+/// The result of reading a lane.
 #[derive(Debug)]
 pub struct Given {
-    /// Consecutive stored batches, the first of which may begin before what was asked for.
+    /// Consecutive stored batches. The first may start before the requested offset.
     pub batches: Vec<Bytes>,
-    /// The first offset that is kept. If it is after the requested one, the offsets in between are not available anywhere.
+    /// The first retained offset. If it is after the requested one, the offsets in between are not available anywhere.
     pub start: Offset,
-    /// The one behind the last.
+    /// The offset after the lane's last event.
     pub end: Offset,
-    /// Where the oldest open transaction begins, or the end.
+    /// The first offset of the oldest open transaction, or `end` if there is none.
     pub stable: Offset,
-    /// Where those of the batches begin whose transactions were not committed.
+    /// The base offsets of the batches whose transactions were not committed.
     pub aborted: Vec<Offset>,
-    /// Stalled and skipped transactions that concern a read with `only_stable`, each with an offset that identifies it.
+    /// Stalled and skipped transactions that affect a `read_committed` read, each with an offset that identifies it.
     pub transactions: Vec<(v1::stalled_transaction::State, Offset)>,
-    /// The memory is the bus's until this is dropped.
+    /// Counts the batches against the backend's memory budget until dropped.
     pub held: Box<dyn Any + Send + Sync>,
 }

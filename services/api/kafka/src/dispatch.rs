@@ -1,5 +1,5 @@
-//! The one match from a request's key to whoever answers it. Flows in: a request of a client that was let in. Flows out: the answer as it goes
-//! over the wire. Decides nothing: which keys and versions there are is in `versions`.
+//! Routes each authenticated request to its handler by API key, and encodes the response. The supported keys and
+//! versions are listed in `versions`.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::ApiKey;
@@ -11,34 +11,32 @@ use crate::session::Session;
 use crate::share_v2::{known_request, known_version, with_lease};
 use crate::{fetch, groups, produce, produce_request, topics, transactions};
 
-/// A request whose header was read.
+/// A request whose header has been decoded.
 #[derive(Debug)]
 pub(crate) struct Request {
-    /// What is asked.
     pub key: ApiKey,
-    /// In which version.
     pub version: i16,
-    /// What the client knows the answer by.
+    /// Echoed in the response, so that the client can match it to the request.
     pub correlation_id: i32,
-    /// What follows the header.
+    /// The bytes after the header.
     pub body: Bytes,
 }
 
 impl Request {
-    /// What follows the header, as a message. It can be read once.
+    /// Decodes the body. This consumes the body, so it works only once.
     ///
     /// # Errors
-    /// It is no such message.
+    /// The body is not a valid `M`.
     pub fn read<M: Decodable>(&mut self) -> Result<M, Unanswered> {
         let body = known_request(self.key, self.version, std::mem::take(&mut self.body));
         let version = known_version(self.key, self.version);
         body.and_then(|body| read(body, version)).map_err(|why| self.unreadable(why))
     }
 
-    /// An answer to it, as it goes over the wire.
+    /// Encodes a response to this request as a frame.
     ///
     /// # Errors
-    /// Its version has no room for what the answer says.
+    /// The request's version cannot represent the response.
     pub fn framed(&self, answer: &impl Encodable) -> Result<BytesMut, Unanswered> {
         let version = known_version(self.key, self.version);
         framed(self.key, version, self.correlation_id, answer).map_err(|why| self.unsendable(why))
@@ -53,27 +51,21 @@ impl Request {
     }
 }
 
-/// Why there is no answer, though one is due. Its connection cannot go on: the client would wait for ever.
+/// A failure to produce a response. The connection must be closed, or the client would wait forever.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unanswered {
-    /// The client's mistake.
+    /// The client sent a malformed request.
     #[error("cannot decode {key:?} request version {version}: {why}")]
     Request {
-        /// What was asked.
         key: ApiKey,
-        /// In which version.
         version: i16,
-        /// What is wrong with it.
         why: Garbled,
     },
-    /// A handler's mistake.
+    /// A handler built a response that cannot be encoded.
     #[error("cannot encode {key:?} response version {version}: {why}")]
     Answer {
-        /// What was asked.
         key: ApiKey,
-        /// In which version.
         version: i16,
-        /// What is wrong with the answer.
         why: Garbled,
     },
 }
@@ -83,16 +75,16 @@ macro_rules! handlers {
         #[cfg(test)]
         const HANDLED: &[ApiKey] = &[ApiKey::Produce, ApiKey::ShareAcknowledge, $(ApiKey::$key,)+];
 
-        /// Answers a request. None: its client wants no answer.
+        /// Handles a request. Returns `None` if the client expects no response.
         ///
         /// # Errors
-        /// See [`Unanswered`].
+        /// See [`DispatchError`].
         pub(crate) async fn answer<C: Caller>(
             session: &Session<C>,
             mut request: Request,
         ) -> Result<Option<BytesMut>, Unanswered> {
             let version = request.version;
-            // Each future has a place of its own: together they would be as large as the largest, for every request.
+            // Box each handler's future. Otherwise every request would allocate as much as the largest one needs.
             match request.key {
                 ApiKey::Produce => {
                     let body = std::mem::take(&mut request.body);
@@ -175,7 +167,7 @@ mod tests {
 
     #[test]
     fn what_is_offered_is_answered_and_nothing_else() {
-        // These come before anybody is let in, so the listener answers them itself.
+        // The listener handles these itself, because they precede authentication.
         let first = [ApiKey::ApiVersions, ApiKey::SaslHandshake, ApiKey::SaslAuthenticate];
         let handled: BTreeSet<i16> = HANDLED.iter().chain(&first).map(|key| *key as i16).collect();
         let keys: BTreeSet<i16> = offered().api_keys.iter().map(|offer| offer.api_key).collect();

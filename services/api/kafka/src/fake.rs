@@ -1,5 +1,5 @@
-//! A bus in memory, for tests: two regions, `us` here and `eu`, whose lanes are written by whom the test chooses. Calls of `meridian.v1` are
-//! answered by what the test says with [`FakeBus::on`].
+//! An in-memory backend for tests, with a local region `us` and a remote region `eu`. Tests can append to the lanes of
+//! either, and handle `meridian.v1` calls with [`FakeBackend::on`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use crate::bus::{
     TopicRules, Wanted, World, Writer,
 };
 
-/// This region's origin.
+/// Origin of region `us`.
 pub(crate) const HERE: Origin = Origin::first(RegionId(1));
-/// The other region's.
+/// Origin of region `eu`.
 pub(crate) const ELSEWHERE: Origin = Origin::first(RegionId(2));
-/// The node that answers.
+/// The node that handles the requests.
 pub(crate) const ME: NodeId = NodeId(1);
 
 /// The path that [`FakeBus::called`] lists for [`Caller::transact`].
@@ -34,7 +34,7 @@ pub(crate) const TRANSACT: &str = "transact";
 
 type Answer = Arc<dyn Fn(&[u8]) -> Result<Vec<u8>, ApiError> + Send + Sync>;
 
-/// A batch of a given text an event, as a client sends it.
+/// Builds a producer batch with one event per value.
 pub(crate) fn batch(values: &[&str]) -> Bytes {
     let mut batch = BatchBuilder::new(Codec::None);
     for (at, value) in (1..).zip(values) {
@@ -44,13 +44,13 @@ pub(crate) fn batch(values: &[&str]) -> Bytes {
     batch.build().unwrap()
 }
 
-/// See the module. Clones are one bus.
+/// An in-memory backend. Clones share their state.
 #[derive(Clone, Default)]
 pub(crate) struct FakeBus(Arc<State>);
 
 #[derive(Default)]
 struct State {
-    /// Whoever does not show it is not let in. None: everybody is.
+    /// The API key that clients must present. `None` disables authentication.
     key: Option<String>,
     is_revoked: AtomicBool,
     world: Mutex<Everything>,
@@ -63,10 +63,10 @@ struct Everything {
     lanes: HashMap<Lane, Log>,
     answers: HashMap<&'static str, Answer>,
     called: Vec<&'static str>,
-    /// Where groups are looked after that are not here.
+    /// Coordinator of all groups, if it is not the local node.
     groups_elsewhere: Option<NodeId>,
     creates_topics: bool,
-    /// Until when clients are over their quota on reading.
+    /// End of the period in which clients exceed their read quota.
     throttled_until: Option<tokio::time::Instant>,
     answered: Vec<(StreamId, u64)>,
 }
@@ -80,22 +80,22 @@ struct Log {
 }
 
 impl FakeBus {
-    /// One that lets clients in by this key alone.
+    /// Creates a backend that accepts only this API key.
     pub fn with_key(key: &str) -> Self {
         Self(Arc::new(State { key: Some(key.to_owned()), ..State::default() }))
     }
 
-    /// Has the key count no more for those who were let in by it.
+    /// Revokes the key for clients that have already authenticated.
     pub fn revoke(&self) {
         self.0.is_revoked.store(true, Ordering::Relaxed);
     }
 
-    /// The bus on behalf of a client that was let in.
+    /// Returns an authenticated caller.
     pub fn caller(&self) -> FakeCaller {
         FakeCaller(self.0.clone())
     }
 
-    /// Makes a stream, or makes it anew under another id.
+    /// Creates a stream, or recreates it with a new id.
     pub fn stream(&self, name: &str, partitions: u32) -> Arc<StreamView> {
         let mut world = self.0.world.lock();
         let region = |name: &str| RegionName::new(name).unwrap();
@@ -124,7 +124,7 @@ impl FakeBus {
         Arc::make_mut(self.0.world.lock().streams.get_mut(name).unwrap()).rules.is_compacted = true;
     }
 
-    /// Appends to a lane, whoever writes it.
+    /// Appends a batch to a lane of any region.
     pub fn append(&self, lane: Lane, batch: Bytes) -> Result<Offset, ApiError> {
         let bad = |error: meridian_batch::BatchError| ApiError::new(Reason::BadBatch, error.to_string());
         let (batch, info) = accept(batch, &Limits::DEFAULT).map_err(bad)?;
@@ -139,7 +139,7 @@ impl FakeBus {
         Ok(first)
     }
 
-    /// Keeps nothing before an offset, as retention does.
+    /// Deletes the events before an offset, as retention does.
     pub fn trim(&self, lane: Lane, to: Offset) {
         let mut world = self.0.world.lock();
         let log = world.lanes.get_mut(&lane).unwrap();
@@ -177,17 +177,17 @@ impl FakeBus {
         self.0.world.lock().answers.insert(path, Arc::new(answer));
     }
 
-    /// The paths that were called, in their order.
+    /// Returns the paths called so far, in order.
     pub fn called(&self) -> Vec<&'static str> {
         self.0.world.lock().called.clone()
     }
 
-    /// Has topics made that clients name.
+    /// Enables automatic topic creation.
     pub fn create_topics(&self) {
         self.0.world.lock().creates_topics = true;
     }
 
-    /// Has another node look after all groups.
+    /// Makes another node the coordinator of all groups.
     pub fn move_groups(&self, to: NodeId) {
         self.0.world.lock().groups_elsewhere = Some(to);
     }
@@ -218,17 +218,17 @@ impl Bus for FakeBus {
     }
 }
 
-/// See [`FakeBus`].
+/// An authenticated client of a [`FakeBackend`].
 #[derive(Clone)]
 pub(crate) struct FakeCaller(Arc<State>);
 
 impl FakeBus {
-    /// Clients are over their quota on reading for so long.
+    /// Puts clients over their read quota for the given time.
     pub fn throttle_reading(&self, time: Duration) {
         self.0.world.lock().throttled_until = Some(tokio::time::Instant::now() + time);
     }
 
-    /// What answers were counted as giving.
+    /// Returns the stream and byte count recorded for each fetch response.
     pub fn answered(&self) -> Vec<(StreamId, u64)> {
         self.0.world.lock().answered.clone()
     }
@@ -245,7 +245,7 @@ impl FakeCaller {
             world.called.push(path);
             world.answers.get(path).cloned()
         };
-        let answer = answer.unwrap_or_else(|| panic!("the test does not say what {path} answers"));
+        let answer = answer.unwrap_or_else(|| panic!("the test has no handler for {path}"));
         Ok(A::decode(&answer(&request.encode_to_vec())?[..]).unwrap())
     }
 }
@@ -302,7 +302,7 @@ impl Caller for FakeCaller {
     }
 
     fn sight(&self) -> Sight {
-        // Each stream that is made adds some.
+        // Every new stream adds lanes, so the lane count serves as a revision.
         Sight { of: String::new(), revision: self.0.world.lock().lanes.len() as u64 }
     }
 

@@ -1,8 +1,8 @@
-//! Kafka's incremental fetch sessions (KIP-227): a client names its partitions once and then only what changes, and is told only what is
-//! news. Pure.
+//! Kafka's incremental fetch sessions (KIP-227): a client lists its partitions once, and later requests and responses
+//! carry only changes.
 //!
-//! Each connection has its own. Clients have one session for each node, and begin anew where theirs is unknown: after they have
-//! connected again, or where two share a connection.
+//! Sessions are stored per connection. Clients keep one session per node, and start a new one if theirs is unknown:
+//! after reconnecting, or when two clients share a connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,56 +12,55 @@ use kafka_protocol::messages::fetch_response::PartitionData;
 use meridian_types::limits::NAME_BYTES;
 use uuid::Uuid;
 
-/// What a session may have. With more, or with names that no topic has, a client goes on without one.
+/// A client with more partitions, or with an over-long topic name, fetches without a session.
 const PARTITIONS: usize = 5_000;
 
-/// The epoch of a request that begins a session.
+/// Epoch of a request that starts a session.
 const FIRST: i32 = 0;
-/// The epoch of one that wants none, and ends the one that it names.
+/// Epoch of a sessionless request. It also closes the session that the request names.
 const NONE: i32 = -1;
 
-/// What a client calls a topic.
+/// How a request identifies a topic.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Called {
-    /// By its name.
     Name(Arc<str>),
-    /// By its id, from version 13 of Fetch on.
+    /// Used from Fetch version 13.
     Id(Uuid),
 }
 
-/// A partition, as a client names it.
+/// A topic and partition as identified in a request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Place {
     pub topic: Called,
     pub partition: i32,
 }
 
-/// What a client wants of a partition.
+/// Fetch parameters of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Wish {
     pub offset: i64,
     pub max_bytes: i32,
-    /// −1: the client does not say which epoch it knows.
+    /// -1 if the client sent no epoch.
     pub leader_epoch: i32,
 }
 
-/// What a request says of its session.
+/// The session-related fields of a Fetch request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Asked {
     pub session: i32,
     pub epoch: i32,
-    /// Whether topics are called by their ids.
+    /// Whether topics are identified by id.
     pub by_id: bool,
     pub wishes: Vec<(Place, Wish)>,
     pub forgotten: Vec<Place>,
 }
 
-/// A request that is being answered.
+/// A fetch between [`FetchSessions::start`] and [`FetchSessions::finish`].
 #[derive(Debug)]
 pub(crate) struct Turn {
     in_session: InSession,
     by_id: bool,
-    /// All that the client wants, in the order in which it is served.
+    /// All partitions to read, in the order in which they are served.
     pub wishes: Vec<(Place, Wish)>,
 }
 
@@ -69,45 +68,45 @@ pub(crate) struct Turn {
 enum InSession {
     No,
     First,
-    /// `epoch` is the session's from now on. Where it has another one at the end, the client has asked again meanwhile.
+    /// `epoch` is the session's new epoch. If it differs when the fetch finishes, the client has sent another request
+    /// meanwhile.
     Next {
         id: i32,
         epoch: i32,
     },
 }
 
-/// What a client is told, by partition.
+/// The partitions to include in a response.
 pub(crate) type Told = Vec<(Place, PartitionData)>;
 
-/// The sessions of a connection: the newest one, if there is any.
+/// The fetch sessions of a connection. Only the newest is kept.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions(Option<Open>);
 
 #[derive(Debug)]
 struct Open {
     id: i32,
-    /// What the next request is to say.
+    /// Epoch expected in the next request.
     epoch: i32,
     by_id: bool,
     partitions: BTreeMap<Place, Kept>,
-    /// How many ranks were given.
     ranks: u64,
 }
 
 #[derive(Debug)]
 struct Kept {
     wish: Wish,
-    /// Partitions are served in this order.
+    /// Partitions are served in ascending order of rank.
     rank: u64,
-    /// Where the partition begins and ends, as the client was told.
+    /// Log start offset and high watermark last sent to the client.
     told: Option<(i64, i64)>,
 }
 
 impl Sessions {
-    /// Takes up a request.
+    /// Applies a request to its session and returns the partitions to read.
     ///
     /// # Errors
-    /// What the client is told. It then begins a new session.
+    /// The Kafka error to return to the client, which then starts a new session.
     pub fn begin(&mut self, asked: Asked) -> Result<Turn, ResponseError> {
         let Asked { session, epoch, by_id, wishes, forgotten } = asked;
         if epoch == FIRST || epoch == NONE {
@@ -133,16 +132,16 @@ impl Sessions {
         let wishes = open.in_order();
         let in_session = InSession::Next { id: open.id, epoch: open.epoch };
         self.0.take_if(|open| open.partitions.is_empty() || !can_keep(open.partitions.keys()));
-        // An answer without a session tells the client that there is none any more.
+        // A response without a session id tells the client that its session is closed.
         let in_session = if self.0.is_some() { in_session } else { InSession::No };
         Ok(Turn { in_session, by_id, wishes })
     }
 
-    /// Ends it: gives the session's id for the answer, and takes out of `answers`, of which there is one for each wish, what the client
-    /// knows. `new` is the id of a session that begins, above 0.
+    /// Returns the session id and the partitions to send, omitting unchanged ones. `responses` has one entry per
+    /// fetched partition. `new_id` must be positive, and is used if the fetch starts a session.
     ///
     /// # Errors
-    /// What the client is told instead: it has asked again meanwhile.
+    /// INVALID_FETCH_SESSION_EPOCH if the client has sent another request meanwhile.
     pub fn end(
         &mut self,
         turn: Turn,
@@ -155,7 +154,7 @@ impl Sessions {
             InSession::First => {
                 let mut open =
                     Open { id: new, epoch: FIRST + 1, by_id, partitions: BTreeMap::new(), ranks: 0 };
-                // All have their ranks before one that has had its turn goes behind the others.
+                // Rank all partitions before those that returned data move to the back.
                 wishes.iter().for_each(|(place, wish)| open.want(place.clone(), *wish));
                 Some(self.0.insert(open))
             }
@@ -170,7 +169,7 @@ impl Sessions {
         };
         let mut told = Vec::new();
         for ((place, _), answer) in answers {
-            // A full request is answered in full.
+            // A full fetch gets a full response.
             if open.is_news(&place, &answer) || in_session == InSession::First {
                 told.push((place, answer));
             }
@@ -181,7 +180,7 @@ impl Sessions {
     }
 }
 
-/// Whether a session may have these partitions.
+/// Whether these partitions are within the limits of a session.
 fn can_keep<'a>(mut places: impl ExactSizeIterator<Item = &'a Place>) -> bool {
     let is_short = |place: &Place| !matches!(&place.topic, Called::Name(name) if name.len() > NAME_BYTES);
     places.len() <= PARTITIONS && places.all(is_short)
@@ -203,17 +202,18 @@ impl Open {
         kept.into_iter().map(|(place, kept)| (place.clone(), kept.wish)).collect()
     }
 
-    /// Whether the client does not know what it would be told. It does from now on.
+    /// Records a partition's response. Returns whether it must be sent because it has data, an error or changed
+    /// offsets.
     fn is_news(&mut self, place: &Place, answer: &PartitionData) -> bool {
         let Some(kept) = self.partitions.get_mut(place) else { return true };
         let is_error = answer.error_code != 0;
         let has_batches = answer.records.as_ref().is_some_and(|records| !records.is_empty());
         if has_batches {
-            // Its turn comes again after those of all others, or one that is always full would leave them no room.
+            // Move the partition to the back, so that a busy one cannot starve the others.
             kept.rank = self.ranks;
             self.ranks += 1;
         }
-        // That a trouble is over is news too.
+        // Recovery from an error also counts as a change.
         let now = (!is_error).then_some((answer.log_start_offset, answer.high_watermark));
         let before = std::mem::replace(&mut kept.told, now);
         is_error || has_batches || before != now
@@ -239,7 +239,7 @@ mod tests {
         Asked { session, epoch, wishes: wishes.collect(), ..Asked::default() }
     }
 
-    /// An answer that says how far a partition reaches, with events or without.
+    /// Builds response data with the given high watermark and record bytes.
     fn answer(end: i64, events: &'static str) -> PartitionData {
         let records = Some(Bytes::from_static(events.as_bytes()));
         PartitionData::default().with_log_start_offset(0).with_high_watermark(end).with_records(records)
@@ -249,7 +249,7 @@ mod tests {
         places.iter().map(|(place, _)| place.partition).collect()
     }
 
-    /// A session 7 with these partitions, each of which ends at 5.
+    /// Opens session 7 with these partitions, each of which ends at offset 5.
     fn opened(partitions: &[(i32, i64)]) -> Sessions {
         let mut sessions = Sessions::default();
         let turn = sessions.begin(asked(0, FIRST, partitions)).unwrap();
@@ -267,7 +267,7 @@ mod tests {
         let (id, told) = sessions.end(turn, vec![answer(5, ""), answer(6, "e"), answer(5, "")], 0).unwrap();
         assert_eq!((id, partitions(&told)), (7, vec![1]));
 
-        // What was read of is served last from now on.
+        // The partition that returned data is now served after the others.
         let turn = sessions.begin(asked(7, 2, &[(1, 6), (3, 0)])).unwrap();
         assert_eq!(turn.wishes, asked(0, 0, &[(0, 5), (2, 5), (1, 6), (3, 0)]).wishes);
         let answers = vec![answer(5, ""), answer(5, ""), answer(6, ""), answer(0, "")];

@@ -20,12 +20,13 @@ use tokio::time::Instant;
 
 /// How long a notice waits for the client's offset lookup.
 const NOTICE_TTL: Duration = Duration::from_secs(30);
-/// Most notices that a node keeps. A client whose notice is dropped reads up to the gap once more.
+/// Maximum number of gap notices per node. A client whose notice is dropped reads up to the gap once more.
 const MAX_NOTICES: usize = 16 * 1024;
 /// A transaction is reported to the same client again after this long. A late commit is reported only for an hour, and so only once.
 const REPEAT_AFTER: Duration = Duration::from_secs(2 * 60 * 60);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
-/// Most transaction notices that a node keeps. Further ones are not sent: a notice that is not kept would fail every fetch.
+/// Maximum number of transaction notices per node. Further ones are not sent, because an unrecorded notice would fail
+/// every fetch.
 const MAX_TRANSACTION_NOTICES: usize = 64 * 1024;
 /// Only this many bytes of a client id tell clients apart.
 const CLIENT_ID_BYTES: usize = 128;
@@ -57,12 +58,12 @@ pub(crate) struct GapNotices {
 }
 
 impl GapNotices {
-    /// The same node's notices for a client.
+    /// Returns a client's view of this node's notices.
     pub fn of_client(&self, address: IpAddr, client_id: StrBytes) -> Self {
         Self { node: self.node.clone(), address: Some(address), client_id }
     }
 
-    /// The client is told that its offset is out of range; the next available one is `resume`.
+    /// Records that the client got OFFSET_OUT_OF_RANGE, and that the next available offset is `resume`.
     pub fn note(&self, lane: Lane, resume: Offset) {
         let mut all = self.node.gaps.lock();
         if all.len() >= MAX_NOTICES {
@@ -77,7 +78,8 @@ impl GapNotices {
         (noted_at.elapsed() < NOTICE_TTL).then_some(resume)
     }
 
-    /// Records these transactions for a client that fetches at `from`. Returns whether one is new to it, and must be reported.
+    /// Records these transactions for a client that fetches at `from`. Returns whether any is new to the client and
+    /// must be reported.
     pub fn note_transactions(&self, lane: Lane, from: Offset, transactions: &[(State, Offset)]) -> bool {
         let (mut notices, now) = (self.node.transactions.lock(), Instant::now());
         if notices.pruned_at.is_none_or(|at| now - at >= PRUNE_INTERVAL) {
@@ -96,7 +98,7 @@ impl GapNotices {
                     "the consumer is waiting for an open transaction from an unreachable region"
                 }
                 State::Skipped => "the consumer is about to miss a transaction whose outcome is unknown",
-                // It is about to read those events, so it is not told later either.
+                // The client is about to read those events, so it needs no notice now or later.
                 State::Committed if from <= first => continue,
                 State::Committed => {
                     "a skipped transaction was later committed, so the consumer may have missed its events"

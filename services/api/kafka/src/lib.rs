@@ -1,7 +1,7 @@
-//! The Kafka listener: Kafka's protocol on the streams and groups of the bus.
+//! The Kafka listener, which implements the Kafka protocol on top of Meridian's streams and groups.
 //!
-//! Flows in: connections of Kafka clients. Flows out: calls of the bus, on behalf of whoever has signed in, and Kafka's answers. Batches go
-//! through untouched, unless their topic sets a codec. Must never know where an event is stored, or let a client do what its grants do not: it asks the [`Bus`].
+//! Requests become [`Backend`] calls on behalf of the authenticated client. Batches pass through unchanged unless their
+//! topic sets a codec. This crate does not know where events are stored and leaves all authorization to the backend.
 
 mod bus;
 mod coordinator;

@@ -1,5 +1,6 @@
-//! Between Kafka's bytes and its messages. Flows in: bytes that a client sent, and answers. Flows out: the message, or why it is none, and
-//! answers as they go over the wire. Must never take more memory than the bytes justify, whatever lengths they claim.
+//! Decodes Kafka requests and encodes responses.
+//!
+//! Memory use is bounded by the size of the input, whatever lengths the input declares.
 
 use std::fmt::Display;
 
@@ -8,12 +9,12 @@ use kafka_protocol::messages::{ApiKey, ResponseHeader};
 use kafka_protocol::protocol::buf::ByteBuf;
 use kafka_protocol::protocol::{Decodable, Encodable};
 
-/// Numbers and texts that a message may consist of: a list of a million empty names takes 40 times as much memory as its bytes.
+/// Maximum number of integers and strings in a message. A list of a million empty names takes 40 times its encoded size
+/// in memory.
 const PARTS: u32 = 250_000;
-/// Before each message: its length.
 const PREFIX: usize = 4;
 
-/// Why bytes are no message, or why a message cannot be sent.
+/// An error decoding or encoding a Kafka message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Garbled(String);
@@ -24,26 +25,26 @@ impl From<TryGetError> for Garbled {
     }
 }
 
-/// Says why.
 pub(crate) fn garbled(why: impl Display) -> Garbled {
     Garbled(why.to_string())
 }
 
-/// Reads a message of a version. Produce has a reader of its own: its messages are large, and this one reads twice.
+/// Decodes a message of the given version. Produce has its own decoder, because its requests are large and this
+/// function decodes twice.
 ///
 /// # Errors
-/// It is none.
+/// If the bytes are not a valid message.
 pub(crate) fn read<M: Decodable>(mut bytes: Bytes, version: i16) -> Result<M, Garbled> {
-    // The decoder makes room for as many entries as a list claims to have before it looks for the first one. So it is tried on bytes
-    // that admit no such claim, and then reads what was found to be sound.
+    // The decoder allocates for a list's declared length before it reads any entry. So first decode through a buffer
+    // that rejects impossible lengths, then decode the validated bytes.
     M::decode(&mut Doubted { bytes: bytes.clone(), parts: PARTS }, version).map_err(garbled)?;
     M::decode(&mut bytes, version).map_err(garbled)
 }
 
-/// An answer as it goes over the wire: its length, its header and itself.
+/// Encodes a response with its length prefix and header.
 ///
 /// # Errors
-/// A field that its version lacks has a value, or a text is too long.
+/// If a field is set that the version lacks, or a string is too long.
 pub(crate) fn framed<A: Encodable>(
     key: ApiKey,
     version: i16,
@@ -63,15 +64,15 @@ pub(crate) fn framed<A: Encodable>(
     Ok(framed)
 }
 
-/// Bytes in which every length that goes beyond their end is an error.
+/// A buffer that rejects any length field that points beyond its end.
 struct Doubted {
     bytes: Bytes,
-    /// That may still be read.
+    /// Number of fields that may still be read.
     parts: u32,
 }
 
 impl Doubted {
-    /// Whoever reads more parts than are allowed finds that there is nothing left.
+    /// Counts a field, and empties the buffer when the field limit is reached.
     fn count(&mut self) {
         self.parts = self.parts.saturating_sub(1);
         if self.parts == 0 {
@@ -94,8 +95,8 @@ impl Buf for Doubted {
         self.count();
     }
 
-    /// Four bytes are a length or another number; the decoder alone knows. None is as large as this, and negative ones are refused as
-    /// lengths: so a length that lies ends the message, and another number is what it likes.
+    /// Only the decoder knows whether an `i32` is a length. Values that exceed the remaining bytes are replaced with a
+    /// negative number: as a length it fails decoding, and as any other field it is harmless.
     fn try_get_i32(&mut self) -> Result<i32, TryGetError> {
         const NO_LENGTH: i32 = -2;
         let number = self.bytes.try_get_i32()?;
@@ -104,7 +105,7 @@ impl Buf for Doubted {
         Ok(if lies { NO_LENGTH } else { number })
     }
 
-    /// In newer versions lengths are varints, and nothing else is.
+    /// In flexible versions, lengths are varints, and no other field is.
     fn try_get_u8(&mut self) -> Result<u8, TryGetError> {
         let requested = long_varint(&self.bytes);
         if requested > self.bytes.len() {
@@ -128,7 +129,7 @@ impl ByteBuf for Doubted {
     }
 }
 
-/// The varint that begins here, if it has more than one byte; shorter ones do no harm.
+/// Returns the varint at the start of `bytes`, or 0 if it has only one byte and is therefore harmless.
 fn long_varint(bytes: &[u8]) -> usize {
     if bytes.first().is_none_or(|first| *first < 0x80) {
         return 0;
@@ -181,7 +182,7 @@ mod tests {
     #[test]
     fn a_list_that_claims_more_than_there_is_takes_no_memory() {
         let request = MetadataRequest::default().with_topics(Some(vec![]));
-        // The list's length is all that version 1 has, and what version 9 begins with.
+        // The list length is the whole request in version 1, and the first field in version 9.
         assert_eq!(bytes(&request, 1).len(), 4);
         let fixed = Bytes::copy_from_slice(&i32::MAX.to_be_bytes());
         assert!(read::<MetadataRequest>(fixed, 1).is_err());

@@ -1,5 +1,6 @@
-//! Reads requests of Produce: the one kind that comes at any size, all the time. Flows in: the bytes behind the header. Flows out: the request,
-//! whose batches are slices of those bytes. Must never copy a batch, or take more memory than the bytes justify.
+//! A zero-copy decoder for Produce requests, which are frequent and can be large.
+//!
+//! The decoded batches are slices of the input, and memory use is bounded by the input size.
 
 use bytes::{Buf as _, Bytes};
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
@@ -8,15 +9,16 @@ use kafka_protocol::protocol::StrBytes;
 
 use crate::messages::{Garbled, garbled};
 
-/// From here on lengths are varints, and fields may follow that have a tag each.
+/// First version with varint lengths and tagged fields.
 const FLEXIBLE: i16 = 9;
-/// Topics and partitions that a request may name.
+/// Maximum number of topics and partitions in a request.
 const ENTRIES: u32 = 100_000;
 
-/// Reads versions 3 to 12, as Kafka's `ProduceRequest.json` draws them. Tagged fields are passed over: there are none yet.
+/// Decodes versions 3 to 12, as defined in Kafka's `ProduceRequest.json`. Tagged fields are skipped, because none is
+/// defined yet.
 ///
 /// # Errors
-/// It is no such request.
+/// If the request is malformed or its version is unsupported.
 pub(crate) fn read(bytes: Bytes, version: i16) -> Result<ProduceRequest, Garbled> {
     if !(3..=12).contains(&version) {
         return Err(garbled(
@@ -44,7 +46,7 @@ pub(crate) fn read(bytes: Bytes, version: i16) -> Result<ProduceRequest, Garbled
     Ok(request.with_timeout_ms(timeout_ms).with_topic_data(topics))
 }
 
-/// What is left to read.
+/// Reads fields from the remaining bytes of a request.
 struct Fields {
     bytes: Bytes,
     is_flexible: bool,
@@ -52,7 +54,7 @@ struct Fields {
 }
 
 impl Fields {
-    /// None: null.
+    /// Reads a length. `None` means null.
     fn length(&mut self) -> Result<Option<usize>, Garbled> {
         if self.is_flexible {
             return Ok((self.varint()? as usize).checked_sub(1));
@@ -89,7 +91,7 @@ impl Fields {
         let length = if self.is_flexible {
             self.length()?
         } else {
-            // That of texts alone is shorter.
+            // In non-flexible versions, string lengths have 16 bits instead of 32.
             match self.bytes.try_get_i16()? {
                 -1 => None,
                 length => Some(usize::try_from(length).map_err(garbled)?),
@@ -104,7 +106,7 @@ impl Fields {
         length.map(|length| self.take(length)).transpose()
     }
 
-    /// Makes room as entries come, not as they are announced.
+    /// Reads a list, allocating as entries are decoded rather than for the declared length.
     fn list<T>(&mut self, entry: impl Fn(&mut Self) -> Result<T, Garbled>) -> Result<Vec<T>, Garbled> {
         let mut list = Vec::new();
         for _ in 0..self.length()?.unwrap_or_default() {

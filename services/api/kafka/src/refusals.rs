@@ -1,17 +1,17 @@
-//! The one table from why the bus refuses something to Kafka's errors.
+//! Maps backend errors to Kafka error codes.
 //!
-//! A client of Kafka decides by the number alone whether it asks again, looks for another node first, or gives up, and some give up at a
-//! number that they do not expect in an answer. So "not now" has one that all of them understand.
+//! A Kafka client decides from the code alone whether to retry, find another node first, or give up, and some give up
+//! on an unexpected code. So transient errors map to a code that all clients understand.
 
 use kafka_protocol::ResponseError;
 use meridian_wire::{ApiError, Reason};
 
-/// The number of Kafka's error, as answers carry it.
+/// Returns the numeric Kafka error code for `error`.
 pub(crate) fn code(error: &ApiError) -> i16 {
     self::error(error).code()
 }
 
-/// Kafka's error in an answer about topics, partitions or the cluster.
+/// Returns the Kafka error for a response about topics, partitions or the cluster.
 pub(crate) fn error(error: &ApiError) -> ResponseError {
     match error.reason {
         Reason::InvalidArgument | Reason::BadCursor => ResponseError::InvalidRequest,
@@ -21,7 +21,7 @@ pub(crate) fn error(error: &ApiError) -> ResponseError {
         | Reason::StreamNotFound
         | Reason::StreamRecreated
         | Reason::TenantNotFound => ResponseError::UnknownTopicOrPartition,
-        // Producers split the batch at this one, and send its parts.
+        // On this error, producers split the batch and resend the parts.
         Reason::EventTooLarge | Reason::BatchTooLarge => ResponseError::MessageTooLarge,
         Reason::BadBatch => ResponseError::InvalidRecord,
         Reason::Unauthenticated => ResponseError::SaslAuthenticationFailed,
@@ -36,7 +36,7 @@ pub(crate) fn error(error: &ApiError) -> ResponseError {
         Reason::ProducerFenced => ResponseError::InvalidProducerEpoch,
         Reason::ProducerExpired => ResponseError::UnknownProducerId,
         Reason::OutOfSequence => ResponseError::OutOfOrderSequenceNumber,
-        // Nothing was stored. Clients look for the leader again, and ask once more.
+        // Nothing was stored. Clients look up the leader again and retry.
         Reason::PartitionsChanged
         | Reason::NotLeader
         | Reason::NotReady
@@ -47,7 +47,7 @@ pub(crate) fn error(error: &ApiError) -> ResponseError {
         | Reason::QuotaExceeded
         | Reason::SlowReader => ResponseError::NotLeaderOrFollower,
         Reason::DiskFull | Reason::Damaged => ResponseError::KafkaStorageError,
-        // Admin clients look for the controller again, and ask once more.
+        // Admin clients look up the controller again and retry.
         Reason::VersionConflict => ResponseError::NotController,
         Reason::CatalogUnavailable | Reason::AuditUnavailable | Reason::DeadlineExceeded => {
             ResponseError::RequestTimedOut
@@ -60,7 +60,7 @@ pub(crate) fn error(error: &ApiError) -> ResponseError {
             ResponseError::ClusterAuthorizationFailed
         }
         Reason::VersionUnsupported => ResponseError::UnsupportedVersion,
-        // No request of Kafka's is about bills.
+        // Billing errors cannot result from a Kafka request.
         Reason::Internal
         | Reason::NotMetered
         | Reason::BillingNotFound
@@ -70,8 +70,8 @@ pub(crate) fn error(error: &ApiError) -> ResponseError {
     }
 }
 
-/// Kafka's error in an answer about a group. Members take no other "not now" in all of them than that the coordinator is elsewhere: they
-/// ask for it again.
+/// Returns the Kafka error for a response about a group. Transient errors become NOT_COORDINATOR, the only one that
+/// members accept in every response; they then look up the coordinator again.
 pub(crate) fn of_group(error: &ApiError) -> ResponseError {
     match error.reason {
         Reason::PermissionDenied => ResponseError::GroupAuthorizationFailed,
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn clients_ask_again_where_that_helps_and_nowhere_else() {
-        // What they do about these is more than to ask again: a new epoch, a new producer, another name.
+        // Clients need more than a retry to recover from these errors, such as a different name.
         let other = [Reason::StreamNotFound, Reason::TenantNotFound, Reason::NoSuchPartition];
         let curable =
             [Reason::PartitionsChanged, Reason::StreamRecreated, Reason::VersionConflict, Reason::Damaged];

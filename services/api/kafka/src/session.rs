@@ -1,7 +1,7 @@
-//! A request's place: who asks, and what its connection and this node keep for whoever does. Makes no decision.
+//! The context of a request: the caller, and the state that its connection and this node keep for it.
 //!
-//! What is kept lies in modules of its own below this one, `fetch_sessions` and `coordinator`: handlers import both them and this, and
-//! imports go one way. Both begin as their `Default`.
+//! The state types live in `fetch_sessions` and `coordinator`, which do not import this module, so that imports stay
+//! acyclic. Both start from their `Default`.
 
 use std::any::Any;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use crate::coordinator::share::Opened;
 use crate::fetch_sessions::Sessions;
 use crate::gap_notices::GapNotices;
 
-/// What a handler is given beside the request. There is one for each request.
+/// The context passed to a handler. Each request has its own.
 pub(crate) struct Session<C: Caller> {
     caller: C,
     client_id: StrBytes,
@@ -29,7 +29,7 @@ pub(crate) struct Session<C: Caller> {
 }
 
 impl<C: Caller> Session<C> {
-    /// The first one of a connection whose client was let in.
+    /// Creates the first session of an authenticated connection.
     pub fn new(caller: C, address: IpAddr, groups: Arc<Groups<C>>) -> Self {
         let (client_id, fetches, held) = (StrBytes::new(), Arc::default(), Mutex::default());
         let shares = Arc::new(Opened::new(groups.shares.clone()));
@@ -41,7 +41,7 @@ impl<C: Caller> Session<C> {
         Self { gap_notices, ..self }
     }
 
-    /// That of a further request, which says by what name the client calls itself.
+    /// Creates the session for another request on this connection, with the client id from its header.
     pub fn next(&self, client_id: Option<StrBytes>) -> Self {
         Self {
             caller: self.caller.clone(),
@@ -55,53 +55,51 @@ impl<C: Caller> Session<C> {
         }
     }
 
-    /// The same connection, once its client has said anew who it is.
+    /// Creates a session for the same connection after the client has re-authenticated.
     pub fn renewed(&self, caller: C) -> Self {
         Self { caller, ..self.next(None) }
     }
 
-    /// The bus, on behalf of the client.
+    /// Returns the backend handle that acts on behalf of the client.
     pub fn caller(&self) -> &C {
         &self.caller
     }
 
-    /// What the client calls itself. It may be empty.
+    /// Returns the client id, which may be empty.
     pub fn client_id(&self) -> &str {
         &self.client_id
     }
 
-    /// Where the client is, as far as this node sees.
+    /// Returns the client's address as seen by this node.
     pub fn address(&self) -> IpAddr {
         self.address
     }
 
-    /// The connection's fetch sessions.
     pub fn fetches(&self) -> &Mutex<Sessions> {
         &self.fetches
     }
 
-    /// The gaps that this client was just told of.
+    /// Returns the gaps that were recently reported to this client.
     pub fn gap_notices(&self) -> GapNotices {
         self.gap_notices.of_client(self.address, self.client_id.clone())
     }
 
-    /// The share sessions that end with the connection.
+    /// Returns the share sessions that close with this connection.
     pub fn shares(&self) -> &Opened<C> {
         &self.shares
     }
 
-    /// The groups that this node coordinates.
+    /// Returns the groups that this node coordinates.
     pub fn groups(&self) -> &Arc<Groups<C>> {
         &self.groups
     }
 
-    /// Keeps something until the client has been sent the answer: [`Given::held`](crate::Given::held) of what is in it, so that its memory
-    /// counts for as long.
+    /// Keeps a guard alive until the response has been sent, so that the memory of fetched batches stays accounted for.
     pub fn hold(&self, held: Box<dyn Any + Send + Sync>) {
         self.held.lock().push(held);
     }
 
-    /// What was to be kept.
+    /// Returns the guards added with `attach_guard`.
     pub fn into_held(self) -> Vec<Box<dyn Any + Send + Sync>> {
         self.held.into_inner()
     }

@@ -1,13 +1,15 @@
-//! Version 2 of ShareFetch and ShareAcknowledge, which `kafka_protocol` does not know: the bytes of a request become those of version 1, and
-//! those of an answer get what is new. Pure.
+//! Supports version 2 of ShareFetch and ShareAcknowledge, which `kafka_protocol` lacks. Requests are rewritten to
+//! version 1, and the new field is inserted into responses.
 //!
 //! ```text
-//! ShareFetch        group, member, 6 numbers, [acquire mode, is renewing], …       the answer is as in version 1
-//! ShareAcknowledge  group, member, epoch, [is renewing], …                         the answer: throttle, error, message, [lease], …
+//! ShareFetch        group, member, 6 numbers, [acquire mode, is renewing], …
+//! ShareAcknowledge  group, member, epoch, [is renewing], …
+//! its response      throttle, error, message, [lease], …
 //! ```
 //!
-//! Neither new field of the requests changes anything here. No answer has more events than were asked for, which is right in both modes
-//! (KIP-1206); and what is renewed (KIP-1222) the acknowledgements say themselves.
+//! The ShareFetch response is unchanged, and the new request fields can be ignored. A response never has more events
+//! than requested, which is correct in both acquire modes (KIP-1206). The acknowledgements themselves identify renewals
+//! (KIP-1222).
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use kafka_protocol::messages::ApiKey;
@@ -15,12 +17,12 @@ use kafka_protocol::messages::ApiKey;
 use crate::messages::{Garbled, garbled};
 
 const NEW: i16 = 2;
-/// What an answer begins with.
 const LENGTH: usize = 4;
-/// Before the message of an answer to ShareAcknowledge: the length, the header, the throttle and the error.
+/// Offset of the error message in a ShareAcknowledge response: after the length, header, throttle time and error code.
 const BEFORE_MESSAGE: usize = LENGTH + 5 + 4 + 2;
 
-/// Of a request that has new fields: how many bytes are between the member and these, and how many they have.
+/// Returns the offset of the version 2 fields after the member id, and their length, in bytes. `None` if the request
+/// has no such fields.
 fn new_fields(key: ApiKey, version: i16) -> Option<(usize, usize)> {
     match (key, version) {
         (ApiKey::ShareFetch, NEW) => Some((6 * 4, 2)),
@@ -29,25 +31,25 @@ fn new_fields(key: ApiKey, version: i16) -> Option<(usize, usize)> {
     }
 }
 
-/// In which version `kafka_protocol` reads a request, and writes its answer.
+/// Returns the version in which `kafka_protocol` decodes the request and encodes its response.
 pub(crate) fn known_version(key: ApiKey, version: i16) -> i16 {
     if new_fields(key, version).is_some() { NEW - 1 } else { version }
 }
 
-/// What follows a request's header, in that version.
+/// Rewrites a request body to the version that `codec_version` returns.
 ///
 /// # Errors
-/// It ends before its new fields do.
+/// If the body is truncated.
 pub(crate) fn known_request(key: ApiKey, version: i16, body: Bytes) -> Result<Bytes, Garbled> {
     let Some((before, new)) = new_fields(key, version) else { return Ok(body) };
     let rest = behind(behind_text(behind_text(&body)?)?, before)?;
     Ok([&body[..body.len() - rest.len()], behind(rest, new)?].concat().into())
 }
 
-/// An answer to ShareAcknowledge as it goes over the wire, with how long a lease lasts that was renewed if its version says that.
+/// Inserts the duration of renewed leases into an encoded ShareAcknowledge response, if its version has that field.
 ///
 /// # Errors
-/// It is no such answer.
+/// If `framed` is not such a response.
 pub(crate) fn with_lease(version: i16, framed: BytesMut, lease_ms: i32) -> Result<BytesMut, Garbled> {
     if version < NEW {
         return Ok(framed);
@@ -65,7 +67,7 @@ fn behind(bytes: &[u8], count: usize) -> Result<&[u8], Garbled> {
     bytes.get(count..).ok_or_else(|| garbled("the request is truncated"))
 }
 
-/// A text begins with a varint: one more than its length, or 0 where there is none.
+/// Skips a compact string. Its varint prefix is the length plus one, or 0 for null.
 fn behind_text(mut bytes: &[u8]) -> Result<&[u8], Garbled> {
     let mut length: usize = 0;
     for shift in [0, 7, 14, 21] {
@@ -85,12 +87,12 @@ mod tests {
     use super::*;
     use crate::messages::{framed, read};
 
-    /// No group, and a member whose length takes two bytes.
+    /// Encodes a null group and a member id whose length takes two bytes.
     fn names() -> Vec<u8> {
         [&[0, 0xc9, 1][..], &[b'm'; 200]].concat()
     }
 
-    /// One topic without partitions.
+    /// Encodes one topic without partitions.
     fn topics() -> Vec<u8> {
         [&[2][..], &[9; 16], &[1, 0]].concat()
     }

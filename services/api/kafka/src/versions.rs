@@ -1,7 +1,8 @@
-//! The one table of requests and their versions that are offered. A client uses nothing else, so what is not answered in full is not here.
+//! The Kafka APIs and versions that the listener advertises. Clients use no others, so only fully supported versions
+//! are listed.
 //!
-//! The oldest versions are those that Kafka 4 has kept. Versions that only add what brokers say among themselves, or the newer way of transactions,
-//! are left out.
+//! The oldest versions are those that Kafka 4 still supports. Versions that only add inter-broker features or the newer
+//! transaction protocol are omitted.
 
 use std::ops::RangeInclusive;
 
@@ -9,8 +10,8 @@ use kafka_protocol::messages::ApiKey;
 use kafka_protocol::messages::api_versions_response::{ApiVersion, ApiVersionsResponse};
 
 const OFFERED: &[(ApiKey, RangeInclusive<i16>)] = &[
-    // Versions 0 to 2 had another format of events, and are refused. They are named all the same: librdkafka sends events
-    // uncompressed to whoever does not offer them.
+    // Versions 0 to 2 use a legacy record format and are rejected. They are still advertised, because librdkafka
+    // otherwise disables compression.
     (ApiKey::Produce, 0..=11),
     (ApiKey::Fetch, 4..=16),
     (ApiKey::ListOffsets, 1..=10),
@@ -63,13 +64,13 @@ const OFFERED: &[(ApiKey, RangeInclusive<i16>)] = &[
     (ApiKey::DeleteShareGroupOffsets, 0..=0),
 ];
 
-/// Whether a request is offered in this version.
+/// Returns the API key if the request is supported in this version.
 pub(crate) fn find(key: i16, version: i16) -> Option<ApiKey> {
     let offer = OFFERED.iter().find(|(offered, _)| *offered as i16 == key)?;
     offer.1.contains(&version).then_some(offer.0)
 }
 
-/// What a client is told that asks for versions.
+/// Builds the ApiVersions response.
 pub(crate) fn offered() -> ApiVersionsResponse {
     let offer = |(key, versions): &(ApiKey, RangeInclusive<i16>)| {
         let offer = ApiVersion::default().with_api_key(*key as i16);

@@ -1,4 +1,4 @@
-//! How many events each region's shards took in lately, a second.
+//! Measures the recent rate at which each origin's shards receive events.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,30 +6,29 @@ use meridian_shard::Totals;
 use meridian_types::{ShardId, Timestamp};
 use meridian_wire::v1::{Arrivals, Node, NodeWord, Rate};
 
-/// Over how long it is counted.
 const OVER_MS: u64 = 10_000;
 
-/// What each shard held at the last looks.
+/// Recent samples of each shard's event and byte totals.
 #[derive(Debug, Default)]
 pub struct ArrivalLooks(VecDeque<(Timestamp, BTreeMap<ShardId, Totals>)>);
 
 impl ArrivalLooks {
-    /// Notes a look at all shards of the node.
+    /// Records a sample of all shards on this node.
     pub fn note(&mut self, now: Timestamp, totals: BTreeMap<ShardId, Totals>) {
         self.0.push_back((now, totals));
-        // One look that is old enough will do.
+        // Keep only one sample that is older than the window.
         while self.0.get(1).is_some_and(|(at, _)| now.0.saturating_sub(at.0) >= OVER_MS) {
             self.0.pop_front();
         }
     }
 
-    /// What some shards took in; none: there was no second look yet.
+    /// Returns the combined ingest rate of `shards`, or `None` until there are two samples.
     pub fn of(&self, shards: impl IntoIterator<Item = ShardId>) -> Option<Rate> {
         let ((from, before), (to, after)) = (self.0.front()?, self.0.back()?);
         let passed = to.0.checked_sub(from.0).filter(|passed| *passed > 0)?;
         let (mut events, mut bytes) = (0, 0);
         for shard in shards {
-            // One that was not there before has been opened empty.
+            // A shard that is absent from the older sample started empty.
             let [before, after] = [before, after].map(|look| look.get(&shard).copied().unwrap_or_default());
             events += after.events.saturating_sub(before.events);
             bytes += after.bytes.saturating_sub(before.bytes);
@@ -39,7 +38,7 @@ impl ArrivalLooks {
     }
 }
 
-/// What all nodes of a region say together, by origin; none: one of them may lead shards, and does not say what comes there.
+/// Sums the rates of a region's nodes by origin. Returns `None` if a node that may lead shards has not reported.
 pub fn arrivals_together(nodes: &[(Node, Option<NodeWord>)]) -> Option<BTreeMap<String, Rate>> {
     let mut all: BTreeMap<String, Rate> = BTreeMap::new();
     for (node, word) in nodes {
@@ -76,7 +75,7 @@ mod tests {
         assert_eq!(looks.of([shard(0)]), None);
         let totals = |events| Totals { events, bytes: 100 * events };
         for second in 0..60 {
-            // 50 a second, until they end.
+            // 50 events per second for the first 40 seconds.
             let held = BTreeMap::from([(shard(0), totals(50 * second.min(40))), (shard(1), totals(7))]);
             looks.note(Timestamp(second * 1_000), held);
             let rate = looks.of([shard(0), shard(1)]);

@@ -1,26 +1,26 @@
-//! How full a node's disk is, and when it will be.
+//! Tracks a node's disk usage and forecasts when the disk will be full.
 
 use std::collections::VecDeque;
 
 use meridian_types::Timestamp;
 use meridian_wire::v1::NodeUsage;
 
-/// A forecast is made from so much of the past, of which this much is needed at least: volume files are made whole, and some ahead.
+/// The history used for a forecast. A minimum span is needed because volume files are allocated whole and ahead of use.
 const FORECAST_FROM_MS: u64 = 10 * 60_000;
 const FORECAST_NEEDS_MS: u64 = 60_000;
 
-/// A node's disk, in bytes.
+/// A node's disk usage, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUse {
-    /// The file system that the data is on.
+    /// Capacity of the file system that holds the data.
     pub size: u64,
-    /// What is left of it.
+    /// Free space on that file system.
     pub free: u64,
-    /// What the node's index takes.
+    /// Size of the node's index.
     pub index: u64,
 }
 
-/// What the disk was like at the last looks.
+/// Recent samples of a node's disk usage.
 #[derive(Debug, Default)]
 pub struct DiskLooks {
     last: Option<(DiskUse, u64)>,
@@ -28,9 +28,9 @@ pub struct DiskLooks {
 }
 
 impl DiskLooks {
-    /// Notes a look; `events`: the bytes that events take.
+    /// Records a sample. `event_bytes` is the space used by events.
     pub fn note(&mut self, now: Timestamp, disk: DiskUse, events: u64) {
-        // As a node starts it makes files ahead: that does not go on.
+        // Leave the first sample out of the forecast, because a starting node preallocates files.
         if self.last.replace((disk, events)).is_some() {
             self.free.push_back((now, disk.free));
         }
@@ -39,7 +39,7 @@ impl DiskLooks {
         }
     }
 
-    /// Adds what is known to a node's usage; none: nobody has looked yet.
+    /// Fills in the disk fields of `usage`. Returns `None` before the first sample.
     pub fn tell(&self, usage: NodeUsage) -> Option<NodeUsage> {
         let (disk, events) = self.last?;
         Some(NodeUsage {
@@ -52,7 +52,8 @@ impl DiskLooks {
     }
 }
 
-/// When a disk is full if it goes on as in these looks, the last of which is now; none: less of it is not taken, or that is not known.
+/// Extrapolates the time until the disk is full, counted from the last sample. Returns `None` if free space is not
+/// shrinking or the samples span too little time.
 fn full_in(mut looks: impl DoubleEndedIterator<Item = (Timestamp, u64)>) -> Option<u64> {
     let (now, free) = looks.next_back()?;
     let (at, before) = looks.next()?;
@@ -86,7 +87,7 @@ mod tests {
         let (mut disk, mut free) = (DiskLooks::default(), 1_000 * GIB);
         assert_eq!(disk.tell(NodeUsage::default()), None);
         for look in 0..600 {
-            // For an hour much was written, and nothing since.
+            // The disk fills for an hour, then stays constant.
             if look < 360 {
                 free -= GIB;
             }

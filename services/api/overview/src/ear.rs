@@ -1,32 +1,31 @@
-//! What is heard of a region: it is asked at most once a second, however many want to know, and its last word is remembered.
+//! Caches the last status report of a region, and limits queries to one per second regardless of the number of callers.
 
 use meridian_types::{NodeId, Timestamp};
 use meridian_wire::v1::RegionWord;
 
 use super::history::RegionHistory;
 
-/// Between two questions.
+/// Minimum time between two queries.
 const ASK_EVERY_MS: u64 = 1_000;
-/// A question that is without an answer for so long has none: whoever asked is gone.
+/// A query still in flight after this long is considered abandoned by its caller.
 const GIVE_UP_MS: u64 = 10_000;
-/// Nobody waits for a region that did not answer within the last moments.
+/// Callers do not wait for a region that failed to respond within this period.
 const PATIENT_AFTER_MS: u64 = 5_000;
 
-/// What a region is asked.
+/// The parameters of a status query to a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Question {
-    /// Up to where its past is known.
+    /// The time of the newest cached history sample.
     pub since_ms: u64,
-    /// The node that has answered last.
     pub speaker: Option<NodeId>,
 }
 
-/// See the module.
+/// The cached status and history of one region.
 #[derive(Debug, Default)]
 pub struct Ear {
-    /// Its samples are in the history.
+    /// The last report and when it arrived. Its samples have been moved to `history`.
     word: Option<(Timestamp, RegionWord)>,
-    /// Why nothing has come since.
+    /// The latest failure since the last report, and when it happened.
     silence: Option<(Timestamp, String)>,
     asked: Option<Timestamp>,
     is_asked: bool,
@@ -34,7 +33,7 @@ pub struct Ear {
 }
 
 impl Ear {
-    /// What the region is to be asked now, by whoever gets this; none: it was, or is.
+    /// Returns the query that the caller must now send, or `None` if one is in flight or was sent recently.
     pub fn ask(&mut self, now: Timestamp) -> Option<Question> {
         let since = self.asked.map(|asked| now.0.saturating_sub(asked.0));
         if since.is_some_and(|since| since < if self.is_asked { GIVE_UP_MS } else { ASK_EVERY_MS }) {
@@ -45,14 +44,14 @@ impl Ear {
         Some(Question { since_ms: self.history.last_ms(), speaker })
     }
 
-    /// Whether an answer is under way that is worth waiting for.
+    /// Returns whether a query is in flight that is worth waiting for.
     pub fn is_awaited(&self, now: Timestamp) -> bool {
         let was_silent =
             self.silence.as_ref().is_some_and(|(at, _)| now.0.saturating_sub(at.0) < PATIENT_AFTER_MS);
         self.is_asked && !was_silent
     }
 
-    /// Takes what the question came to.
+    /// Records the result of a query.
     pub fn hear(&mut self, now: Timestamp, answer: Result<RegionWord, String>) {
         self.is_asked = false;
         match answer {
@@ -65,7 +64,8 @@ impl Ear {
         }
     }
 
-    /// The region's last word with its age and with its samples after a time, and why there is none now; empty: there is.
+    /// Returns the last report, with its age and its samples after `after_ms`, and the current error. The error is
+    /// empty if the region is reachable.
     pub fn told(&self, now: Timestamp, after_ms: u64) -> (Option<RegionWord>, String) {
         let word = self.word.as_ref().map(|(at, word)| {
             let mut word = word.clone();

@@ -1,4 +1,4 @@
-//! The last hour of a region: a sample every ten seconds, taken by the region itself and told to whoever asks it.
+//! The last hour of a region's status, sampled every ten seconds by the region itself and included in its reports.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,9 +6,8 @@ use meridian_wire::v1::{LinkSample, RegionSample, RegionWord, WorldLink};
 
 use super::links::is_known;
 
-/// Samples are taken where the clock shows a multiple of this, so that those of a region's nodes are alike.
+/// Samples are taken at multiples of this interval, so that the nodes of a region have matching samples.
 pub const SAMPLED_EVERY_MS: u64 = 10_000;
-/// How far back they go.
 pub const STORED_MS: u64 = 3_600_000;
 const STORED: usize = (STORED_MS / SAMPLED_EVERY_MS) as usize;
 
@@ -41,7 +40,7 @@ impl<T> Default for Series<T> {
 impl<T: Sample + Clone> Series<T> {
     fn add(&mut self, sample: T) {
         let at_ms = sample.at_ms();
-        // A clock that was set back goes on from there.
+        // If the clock was set back, discard the samples that are now in the future.
         while self.0.back().is_some_and(|last| last.at_ms() >= at_ms) {
             self.0.pop_back();
         }
@@ -62,16 +61,16 @@ impl<T: Sample + Clone> Series<T> {
     }
 }
 
-/// See the module.
+/// The sample history of a region and of its inbound links.
 #[derive(Clone, Debug, Default)]
 pub struct RegionHistory {
     region: Series<RegionSample>,
-    /// By origin.
+    /// The samples of each inbound link, keyed by origin.
     links: BTreeMap<String, Series<LinkSample>>,
 }
 
 impl RegionHistory {
-    /// Takes a sample of what a region says now.
+    /// Records a sample from the region's current status.
     pub fn note(&mut self, at_ms: u64, word: &RegionWord) {
         let Some(region) = &word.region else { return };
         let at_risk = region.at_risk.filter(|at_risk| at_risk.unknown_shards == 0);
@@ -83,7 +82,7 @@ impl RegionHistory {
         }
     }
 
-    /// Takes the samples out of what a region says.
+    /// Moves the samples out of a status report into this history.
     pub fn take_up(&mut self, word: &mut RegionWord) {
         let region = word.region.iter_mut().flat_map(|region| std::mem::take(&mut region.history));
         region.for_each(|sample| self.region.add(sample));
@@ -93,7 +92,7 @@ impl RegionHistory {
         }
     }
 
-    /// Adds the samples after a time to what the region says.
+    /// Adds the samples after `at_ms` to a status report.
     pub fn tell_after(&self, at_ms: u64, word: &mut RegionWord) {
         if let Some(region) = &mut word.region {
             region.history = self.region.after(at_ms);
@@ -103,18 +102,19 @@ impl RegionHistory {
         }
     }
 
-    /// The same for somebody who has everything up to a time. Of one that never was here all is told: clocks were corrected.
+    /// Adds the samples that a caller with history up to `since_ms` lacks. If that time is well in the future, a clock
+    /// was corrected and all samples are added.
     pub fn tell_rest(&self, since_ms: u64, word: &mut RegionWord) {
         let is_ahead = since_ms > self.last_ms().saturating_add(6 * SAMPLED_EVERY_MS);
         self.tell_after(if is_ahead { 0 } else { since_ms }, word);
     }
 
-    /// The time of the newest sample; 0: there is none.
+    /// Returns the time of the newest sample, or 0 if there is none.
     pub fn last_ms(&self) -> u64 {
         self.region.last_ms()
     }
 
-    /// How many events of an origin were missing, as far as that was known, and when.
+    /// Returns `(time, backlog events)` for each sample in which an origin's backlog was known.
     pub fn backlogs(&self, origin: &str) -> impl Iterator<Item = (u64, u64)> {
         let samples = self.links.get(origin).into_iter().flat_map(|known| &known.0);
         samples.filter_map(|sample| Some((sample.at_ms, sample.events?)))
@@ -189,12 +189,12 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the clock does, times rise, and memory is bounded.
+        /// Sample times stay increasing and memory stays bounded, however the clock jumps.
         #[test]
         fn a_clock_may_jump(steps in prop::collection::vec((any::<bool>(), 0_u64..2 * STORED_MS), 1..800)) {
             let (mut history, mut now) = (RegionHistory::default(), 10 * STORED_MS);
             for (back, far) in steps {
-                // Mostly it goes on.
+                // Most steps advance the clock normally.
                 let step = if far % 16 == 0 { far } else { SAMPLED_EVERY_MS };
                 now = if back && far % 16 == 0 { now.saturating_sub(step).max(1) } else { now + step };
                 history.note(now, &word(1));

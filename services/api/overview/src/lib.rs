@@ -1,7 +1,6 @@
-//! The view of the whole cluster.
+//! Builds the overview of all regions from the status reports of nodes and regions.
 //!
-//! Flows in: what nodes say of themselves, their regions and links, and when they said it. Flows out: one answer for all regions, in
-//! which what is old is marked as that, and what is not known is absent. Must never ask anybody, or read a clock.
+//! Stale data is marked as such and unknown data is omitted. This module makes no calls and reads no clock.
 
 mod arrivals;
 mod disk;

@@ -1,17 +1,17 @@
-//! Links between regions: what a region's nodes say of them together, how each is, and when its backlog will be gone.
+//! Merges the link reports of a region's nodes, derives each link's state and forecasts when its backlog will clear.
 
 use meridian_wire::v1::{GetLagResponse, Link, link, world_link};
 
-/// What is missing for less than this, besides the way there and back, is on its way.
+/// A backlog younger than this plus the round-trip time counts as in flight.
 const ON_ITS_WAY_MS: u64 = 1_000;
-/// A forecast is made from so much of the past, of which this much is needed at least.
+/// The history used for a catch-up forecast.
 const FORECAST_FROM_MS: u64 = 60_000;
 const FORECAST_NEEDS_MS: u64 = 5_000;
 
-/// What a region's nodes say together, of which each was asked for its lag. A node that is silent leads nothing for long.
+/// Merges the lag reports of a region's nodes. Unreachable nodes are ignored, because they soon lose leadership.
 ///
 /// # Errors
-/// All are silent: what the last one came to.
+/// Returns the last error if every node failed.
 pub fn gather(told: Vec<Result<GetLagResponse, String>>) -> Result<GetLagResponse, String> {
     let (mut all, mut silent) = (None::<GetLagResponse>, String::new());
     for told in told {
@@ -19,7 +19,7 @@ pub fn gather(told: Vec<Result<GetLagResponse, String>>) -> Result<GetLagRespons
             (Err(error), _) => silent = error,
             (Ok(told), None) => all = Some(told),
             (Ok(told), Some(all)) => {
-                // Who reaches more of the region's shards knows better what is at risk.
+                // Prefer the at-risk figures of the node that reaches the most shards.
                 let unknown = |told: &GetLagResponse| told.at_risk.unwrap_or_default().unknown_shards;
                 if unknown(&told) < unknown(all) {
                     (all.outbound, all.at_risk) = (told.outbound, told.at_risk);
@@ -31,7 +31,7 @@ pub fn gather(told: Vec<Result<GetLagResponse, String>>) -> Result<GetLagRespons
     all.ok_or(silent)
 }
 
-/// One link for each origin, of those of several nodes: each mirrors the shards whose copies it leads.
+/// Merges the links of several nodes into one per origin. Each node mirrors only the shards that it leads.
 pub fn together(told: impl IntoIterator<Item = Link>) -> Vec<Link> {
     let mut all: Vec<Link> = Vec::new();
     for link in told {
@@ -43,7 +43,7 @@ pub fn together(told: impl IntoIterator<Item = Link>) -> Vec<Link> {
     all
 }
 
-/// Adds what another node's link from the same origin lacks. The worse state counts.
+/// Merges another node's link from the same origin into `target`. The worse state wins.
 fn add(known: &mut Link, other: Link) {
     let badness = |link: &Link| match link.state() {
         link::State::Live => 0,
@@ -71,14 +71,14 @@ fn add(known: &mut Link, other: Link) {
     }
 }
 
-/// Whether a link's backlog is all that is missing. Nodes of version 0.1.0 do not say: there it is what the node that is asked has, and
-/// may long be wrong where none is connected.
+/// Returns whether a link's reported backlog is complete. Nodes of release 0.1.0 do not report this, and their figure
+/// may be stale unless they are directly connected.
 pub fn is_known(link: &Link) -> bool {
     let is_connected = !matches!(link.state(), link::State::Unspecified | link::State::Connecting);
     link.known.unwrap_or(is_connected && link.relay.is_empty())
 }
 
-/// How a link is, as its copy's region says it.
+/// Returns a link's state as seen by the mirroring region.
 pub(crate) fn state(link: &Link) -> world_link::State {
     use world_link::State;
     match link.state() {
@@ -92,15 +92,15 @@ pub(crate) fn state(link: &Link) -> world_link::State {
     }
 }
 
-/// Whether more is missing than what is on its way.
+/// Returns whether the backlog is older than normal in-flight latency.
 pub(crate) fn is_behind(link: &Link) -> bool {
     let backlog = link.backlog.unwrap_or_default();
     let on_its_way = ON_ITS_WAY_MS + link.round_trip_us.unwrap_or(0) / 1_000;
     backlog.events > 0 && (backlog.age_unknown || backlog.oldest_ms >= on_its_way)
 }
 
-/// When a backlog is gone if it goes on shrinking as it did within the last minute, in milliseconds from now; none: it does not shrink.
-/// `before`: how many events were missing, and when.
+/// Estimates the time until a backlog clears at the last minute's rate. Returns `None` if it is not shrinking.
+/// `samples` are `(time, backlog events)` pairs.
 pub(crate) fn caught_up_in(
     before: impl IntoIterator<Item = (u64, u64)>,
     now_ms: u64,
@@ -109,7 +109,7 @@ pub(crate) fn caught_up_in(
     let lately = before.into_iter().filter(|(at, _)| {
         now_ms.checked_sub(*at).is_some_and(|ago| (FORECAST_NEEDS_MS..=FORECAST_FROM_MS).contains(&ago))
     });
-    // Since it was longest: how it grew before says nothing.
+    // Measure from the peak, because earlier growth says nothing about the drain rate.
     let (at, most) = lately.max_by_key(|(at, events)| (*events, *at))?;
     let gone = most.checked_sub(events).filter(|gone| *gone > 0 && events > 0)?;
     let left = u128::from(events) * u128::from(now_ms - at) / u128::from(gone);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the steady pace, the forecast is when it is so.
+        /// The forecast is exact for any constant drain rate.
         #[test]
         fn of_a_steady_pace_the_end_is_foretold(
             pace in 1_u64..1_000,

@@ -1,4 +1,4 @@
-//! What a region says of itself, from what its nodes say.
+//! Builds a region's status report from the reports of its nodes.
 
 use std::collections::BTreeMap;
 
@@ -9,37 +9,36 @@ use meridian_wire::v1::{
 use super::history::RegionHistory;
 use super::links::{caught_up_in, is_behind, is_known, state};
 
-/// What was gathered of a region.
+/// The data gathered from a region's nodes.
 #[derive(Clone, Debug, Default)]
 pub struct RegionParts {
-    /// As the catalog has it.
+    /// The region's catalog entry.
     pub region: Region,
-    /// The links into it.
+    /// The links into the region.
     pub inbound: Vec<Link>,
-    /// The links out of it, as their other ends reported.
+    /// The links out of the region, as reported by their other ends.
     pub outbound: Vec<Link>,
-    /// What would be lost with it.
+    /// The data that would be lost if the region were lost.
     pub at_risk: Option<AtRisk>,
-    /// Its nodes.
     pub nodes: Vec<WorldNode>,
-    /// What comes there, by origin; none: that is not known.
+    /// Ingest rates by origin. `None` if unknown.
     pub arrivals: Option<BTreeMap<String, Rate>>,
 }
 
 impl RegionParts {
-    /// Of a region whose nodes are of version 0.1.0: they say how their links are, and who they are.
+    /// Builds the parts for a region of release 0.1.0 nodes, which report only their links and identities.
     pub fn of_lag(region: Region, lag: GetLagResponse, nodes: Vec<Node>) -> Self {
         let GetLagResponse { inbound, outbound, at_risk } = lag;
         let nodes = nodes.into_iter().map(|node| WorldNode { node: Some(node), usage: None }).collect();
         Self { region, inbound, outbound, at_risk, nodes, arrivals: None }
     }
 
-    /// What a region without a known past says.
+    /// Builds the status report without any history.
     pub fn into_word(self) -> RegionWord {
         self.into_word_at(0, &RegionHistory::default())
     }
 
-    /// What the region says now.
+    /// Builds the status report at `now_ms`, using `history` for forecasts.
     pub fn into_word_at(self, now_ms: u64, history: &RegionHistory) -> RegionWord {
         let Self {
             region: Region { id, name, incarnation, shards },
@@ -49,7 +48,7 @@ impl RegionParts {
             nodes,
             arrivals,
         } = self;
-        // Where all is known, nothing comes from whoever is not named.
+        // If rates are known, an origin without an entry has a rate of zero.
         let from = |origin: &str| Some(arrivals.as_ref()?.get(origin).copied().unwrap_or_default());
         let published = from(&name);
         let inbound = inbound.into_iter().map(|link| {

@@ -1,4 +1,5 @@
-//! Tracks lanes stalled by a transaction whose origin is unreachable, and the outcome of skipped transactions. Pure.
+//! Tracks lanes stalled by a transaction whose origin is unreachable, and the outcome of skipped transactions. Performs
+//! no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,7 +19,7 @@ const LISTED_FOR_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 pub struct Stalls {
     /// Since when each origin has been unreachable.
     unreachable: BTreeMap<RegionId, Timestamp>,
-    /// The end of each blocked lane of those origins, and since when it has been there.
+    /// The end offset of each blocked lane of those origins, and when it last changed.
     blocked: BTreeMap<Lane, (Offset, Timestamp)>,
     /// The stalled and skipped transactions in the shards that this node leads.
     pub report: Vec<v1::StalledTransaction>,
@@ -63,7 +64,8 @@ fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
     Duration::from_millis(now.0.saturating_sub(since.0))
 }
 
-/// The change to a skipped transaction's record that is due. `fate` is none once its events are no longer stored.
+/// Returns the change that a skipped transaction's record needs, if any. `outcome` is `None` once its events are no
+/// longer stored.
 pub fn review_skip(skip: Skip, fate: Option<Fate>, has_writer: bool, now: Timestamp) -> Option<Change> {
     let forget_after =
         |at: Timestamp| (now.0.saturating_sub(at.0) >= LISTED_FOR_MS).then_some(Change::ForgetSkip(skip));

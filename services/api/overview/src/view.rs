@@ -1,16 +1,16 @@
-//! All regions and the links between them, from what each region said last.
+//! Builds the overview of all regions and links from each region's last report.
 
 use meridian_wire::v1::world_link::State;
 use meridian_wire::v1::{Link, RegionWord, WorldLink, WorldRegion};
 
-/// What was heard of a region.
+/// The latest known status of one region.
 #[derive(Clone, Debug, Default)]
 pub struct Heard {
-    /// As the catalog has it, with its nodes.
+    /// The region's catalog entry, with its nodes.
     pub row: WorldRegion,
-    /// Its last word, with its age.
+    /// The region's last status report, with its age.
     pub word: Option<RegionWord>,
-    /// Why it says nothing now; empty: it does.
+    /// Why the region is unreachable. Empty if it is reachable.
     pub silent: String,
 }
 
@@ -32,20 +32,20 @@ impl Heard {
         };
         let mut region = WorldRegion { id, name, incarnation, shards, unreachable, ..told };
         if !self.speaks() {
-            // Who lived then may be dead by now.
+            // Nodes that were live in the stale report may have died since.
             region.nodes.iter_mut().flat_map(|node| &mut node.node).for_each(|node| node.live = None);
         }
         region
     }
 
-    /// What it says of its own copy of an origin.
+    /// Returns this region's report on its mirror of `origin`.
     fn says_of_copy(&self, origin: &str) -> Option<WorldLink> {
         let mut told = self.word.as_ref()?.inbound.iter().find(|link| link.origin == origin)?.clone();
         (told.reported_by, told.age_ms) = (self.row.name.clone(), self.age_ms());
         Some(told)
     }
 
-    /// What it last heard of its copy elsewhere.
+    /// Returns this region's last information about its mirror in `region`.
     fn says_of_other(&self, region: &str) -> Option<WorldLink> {
         let told: &Link = self.word.as_ref()?.outbound.iter().find(|link| link.region == region)?;
         Some(WorldLink {
@@ -59,8 +59,8 @@ impl Heard {
     }
 }
 
-/// All regions, and a link for each ordered pair of them. A link is told by both of its ends: the copy's own word counts, and the origin's
-/// where the copy is silent.
+/// Returns all regions, and a link for each ordered pair of them. Both ends report on a link. The mirror's report is
+/// used unless the mirror is unreachable, in which case the origin's is.
 pub fn view(heard: &[Heard]) -> (Vec<WorldRegion>, Vec<WorldLink>) {
     let pairs = heard.iter().flat_map(|origin| heard.iter().map(move |region| (origin, region)));
     let pairs = pairs.filter(|(origin, region)| origin.row.name != region.row.name);
@@ -71,7 +71,8 @@ pub fn view(heard: &[Heard]) -> (Vec<WorldRegion>, Vec<WorldLink>) {
     (heard.iter().map(Heard::region).collect(), links)
 }
 
-/// Whether a copy takes its events from another one, which takes them from it, perhaps over a third: then none comes from the origin.
+/// Returns whether a link's chain of relays never reaches the origin, for example because mirrors relay for each other
+/// in a cycle.
 fn has_no_source(links: &[WorldLink], link: &WorldLink) -> bool {
     let mut at = link;
     for _ in 0..links.len() {
@@ -134,7 +135,7 @@ mod tests {
         Heard { row, word, silent: silent.into() }
     }
 
-    /// Of three regions what `us` and `eu` say; `ap` was never heard.
+    /// Builds the overview of three regions, of which `us` and `eu` have reported and `ap` never has.
     fn world(eu_is_silent: &str) -> (Vec<WorldRegion>, Vec<WorldLink>) {
         let us = GetLagResponse {
             inbound: vec![link_of("eu", "us", 1), link_of("ap", "us", 2)],

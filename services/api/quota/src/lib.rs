@@ -1,7 +1,6 @@
-//! Rates that publishers take from without a lock, and how a region's nodes share them.
+//! Lock-free rate and connection limits, shared between the nodes of a region.
 //!
-//! Flows in: amounts, the time, and what other nodes say that they owe. Flows out: whether somebody must wait, and for how long. Must never
-//! read a clock, or take a lock.
+//! The caller passes in the time and the other nodes' reported debt. This crate never reads a clock or takes a lock.
 
 mod places;
 mod rate;

@@ -1,10 +1,12 @@
-//! Places for connections. A node gives out what the others have left. Where several did so at once, or the limit was lowered, each takes back
-//! what is beyond its part.
+//! Connection limits shared by a region's nodes. A node admits as many connections as the others leave free. If the
+//! region exceeds the limit, through concurrent admissions or a lowered limit, each node revokes the permits beyond its
+//! share.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
-/// How many places a node may give out, if the region's nodes have so many `open`, in an order that all agree on, and it is the one `at` there.
+/// Returns the connection limit of the node at `node_index`. `open` holds each node's connection count, in an order
+/// that all nodes agree on.
 pub fn places_of(limit: u64, open: &[u64], at: usize) -> u64 {
     let own = open.get(at).copied().unwrap_or(0);
     let all = open.iter().fold(0, |all: u64, open| all.saturating_add(*open));
@@ -24,33 +26,34 @@ pub fn places_of(limit: u64, open: &[u64], at: usize) -> u64 {
     0
 }
 
-/// A node's places of one limit.
+/// Counts a node's connections against one limit.
 #[derive(Debug, Default)]
 pub struct Places {
     open: AtomicU64,
     allowed: AtomicU64,
 }
 
-/// One of them, until it is dropped.
+/// One connection's slot in a [`ConnectionLimiter`], released on drop.
 #[derive(Debug)]
 pub struct Seat(Weak<Places>);
 
 impl Places {
-    /// So many may be taken from now on.
+    /// Sets the number of connections that this node may have.
     pub fn allow(&self, places: u64) {
         self.allowed.store(places, Relaxed);
     }
 
-    /// How many are taken.
+    /// Returns the number of permits in use.
     pub fn open(&self) -> u64 {
         self.open.load(Relaxed)
     }
 
-    /// Sees to it that a connection with these seats has one here. False: there is none for it, or none any more.
+    /// Ensures that a connection's `permits` include one from this limiter. Returns `false` if none is available, or if
+    /// its permit was revoked because the node is over its limit.
     pub fn seat(self: &Arc<Self>, seats: &mut Vec<Seat>) -> bool {
         let allowed = self.allowed.load(Relaxed);
         if let Some(at) = seats.iter().position(|seat| seat.0.as_ptr() == Arc::as_ptr(self)) {
-            // In one step, so that no more leave than must.
+            // A single atomic update ensures that no more permits are revoked than necessary.
             let leaves = self.open.fetch_update(Relaxed, Relaxed, |open| (open > allowed).then(|| open - 1));
             if leaves.is_ok() {
                 seats.swap_remove(at).0 = Weak::new();

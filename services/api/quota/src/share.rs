@@ -1,33 +1,37 @@
-//! How a region's nodes share a rate. A node's demand is what it owes: it wants to have paid for that soon. Each node computes its own share
-//! from all demands, max-min fair, so nobody leads and nothing is agreed. Who says nothing wants nothing.
+//! Divides a rate limit among a region's nodes.
+//!
+//! A node's demand is the rate at which it would soon pay off its debt. Each node computes its own max-min fair share
+//! from all demands, so no leader or consensus is needed. A node that sends no report has no demand.
 
 use std::time::Duration;
 
-/// A region lets so much of its limit through at once.
+/// A region's burst allowance is its limit multiplied by this duration.
 pub const BURST: Duration = Duration::from_secs(1);
-/// How often nodes tell each other what they owe, and compute their shares.
+/// Interval at which nodes exchange their debts and recompute their shares.
 pub const TELL_EVERY: Duration = Duration::from_millis(200);
-/// How long that holds.
+/// Time for which a node's debt report stays valid.
 pub const TOLD_FOR: Duration = Duration::from_secs(1);
-/// Longer than [`TELL_EVERY`]: else a node would be given more than it owes, which those lack that wait.
+/// Time in which a node aims to pay off its debt. It must exceed [`REPORT_INTERVAL`], or a node would get more than it
+/// owes while others wait.
 const PAID_WITHIN: Duration = Duration::from_millis(300);
 
-/// A node's part of a limit.
+/// A node's share of a region's rate limit.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Share {
-    /// What is paid for in a second.
+    /// Units refilled per second.
     pub(crate) per_second: f64,
-    /// What may be owed.
+    /// The debt at which throttling starts.
     pub(crate) burst: f64,
-    /// What each node gets in a second if all want more.
+    /// Units per second that each node gets if all demand more.
     pub(crate) equal: f64,
 }
 
 impl Share {
-    /// That of a node which owes `own`, among `nodes` that are there, itself included, of which some have said that they owe `others`.
+    /// Computes the local node's share. `nodes` counts the live nodes including this one, and `peer_debts` holds the
+    /// reports received from the others.
     pub fn of(limit: u64, own: f64, others: &[f64], nodes: usize) -> Self {
         let (limit, nodes) = (limit as f64, nodes.max(others.len() + 1) as f64);
-        // They come from elsewhere.
+        // The values come from other nodes, so invalid ones are ignored.
         let others = || others.iter().copied().filter(|owed| owed.is_finite() && *owed > 0.0);
         let demand = |owed: f64| owed / PAID_WITHIN.as_secs_f64();
         let mut demands: Vec<f64> = others().chain([own]).map(demand).collect();
@@ -37,13 +41,14 @@ impl Share {
             false => demand(own).min(level(limit, &mut demands)),
         };
         let burst = limit * BURST.as_secs_f64();
-        // The burst is the region's too. A part of it is always left, or a node would never come to owe anything.
+        // The burst is shared across the region too. Each node keeps part of it, or it could never run up a debt and
+        // show demand.
         let burst = (burst - others().sum::<f64>()).max(burst / nodes);
         Self { per_second, burst, equal: limit / nodes }
     }
 }
 
-/// The most that anybody gets, if those that want less get what they want.
+/// Returns the highest rate that any node gets once all smaller demands are met.
 fn level(limit: f64, demands: &mut [f64]) -> f64 {
     demands.sort_by(f64::total_cmp);
     let mut left = limit;

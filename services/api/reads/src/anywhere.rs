@@ -8,7 +8,7 @@ use meridian_wire::{ApiError, Reason};
 use crate::lane_read::LaneBatch;
 use crate::reads::Reads;
 
-/// Batches of a lane from an offset on, up to `limit` bytes but one at least, and the lane's end there.
+/// Reads batches of a lane, up to `limit` bytes but at least one. Also returns the lane's end on the serving node.
 ///
 /// # Errors
 /// NOT_READY, SHARD_UNREACHABLE, DAMAGED.

@@ -1,5 +1,5 @@
-//! The backlog of other regions: what they lack of this node's replicas, by the durable marks that they sent. It is
-//! known while they are out of reach too.
+//! Computes the other regions' backlog for this node's replicas, from the durable marks that they sent. It is known
+//! even while they are unreachable.
 
 use std::time::Duration;
 
@@ -13,20 +13,20 @@ use crate::loss::{Missing, loss};
 use crate::own_replicas::blocking;
 use crate::reads::Reads;
 
-/// Bytes of each read in search of a shard's next event, and the most reads.
+/// Size and maximum number of the reads that search for a shard's next event.
 const SEARCHED: usize = 16 * 1024;
 const SEARCHES: usize = 64;
 
-/// The backlog of each region, and what no other region has.
+/// The backlog of each other region, and the data that no other region has.
 pub type AtRisk = (Vec<v1::Link>, v1::AtRisk);
 
-/// What other regions lack of some shards, by this node's own replicas.
+/// Computes the other regions' backlog for the given shards from this node's replicas.
 pub async fn at_risk_here(reads: &Reads, shards: Vec<ShardId>) -> Result<AtRisk, ApiError> {
     let this = reads.clone();
     blocking(move || Ok(read_at_risk(&this, &shards))).await
 }
 
-/// The same, blocking.
+/// The blocking form of [`Self::local_at_risk`].
 pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> AtRisk {
     let state = reads.catalog().state();
     let others = state.regions().map(|row| &row.name).filter(|name| **name != reads.me().region);
@@ -46,7 +46,7 @@ pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> AtRisk {
         let marks: Vec<Option<DurableMark>> = others.iter().map(mark).collect();
         for (at, mark) in marks.iter().enumerate() {
             let missing = Missing::beyond(mark.unwrap_or_default(), held);
-            // It may have got more from a third region.
+            // The region may have received more through a third region.
             is_known[at] &= missing.totals.events == 0;
             add(&mut lacks[at], &missing, &ages);
         }
@@ -69,7 +69,7 @@ pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> AtRisk {
     (links.collect(), at_risk)
 }
 
-/// The ages of a shard's events.
+/// Looks up the ages of a shard's events.
 struct Ages {
     reader: Reader,
     shard: ShardId,
@@ -78,7 +78,7 @@ struct Ages {
 }
 
 impl Ages {
-    /// The age of the first event after a frame; none: unknown, or it cannot be read.
+    /// Returns the age of the first event after frame `seq`, or `None` if it is unknown or unreadable.
     fn after(&self, seq: Seq) -> Option<Duration> {
         let mut next = seq.next();
         for _ in 0..SEARCHES {

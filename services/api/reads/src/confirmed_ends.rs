@@ -1,6 +1,8 @@
-//! The confirmed ends of shards that this region writes: everything acknowledged before the question is included.
-//! Only a leader knows, and only after a majority has confirmed that it still leads. What was acknowledged before the
-//! region was restored is in past incarnations' shards, whose leaders answer once they hold all that is left.
+//! Reads the confirmed ends of the shards that this region writes, which include everything acknowledged before the
+//! request.
+//!
+//! Only a leader can report them, after a majority has confirmed its leadership. Events from before a restore are in
+//! the shards of past incarnations, whose leaders respond once they have all surviving data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,21 +18,20 @@ use crate::gather::{SEEK_WITHIN, not_here};
 use crate::peers::PeerError;
 use crate::reads::Reads;
 
-/// How long a leader may take to have its leadership confirmed, and to apply what is committed: less than the asking
-/// node waits.
+/// Timeout for a leader to confirm its leadership and apply its committed frames. Shorter than the requesting node's
+/// timeout.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
-/// How often leaders are looked up again.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
-/// Confirmed extents, and the shards without confirmation.
+/// The confirmed extents, and the shards that were not confirmed.
 type Confirmed = (Vec<Extent>, BTreeSet<ShardId>);
 
 impl Reads {
-    /// Asks the shards' leaders, and their successors if one does not answer.
+    /// Queries the shards' leaders, and their successors if one does not respond.
     ///
     /// # Errors
-    /// NOT_LEADER: a shard has no leader that a majority confirms.
+    /// NOT_LEADER if a shard has no leader that a majority confirms.
     pub async fn confirmed(
         &self,
         stream: StreamId,
@@ -81,7 +82,7 @@ impl Reads {
         }
     }
 
-    /// The extents of those shards that this node is confirmed to lead, and the other shards.
+    /// Returns the extents of the shards that this node is confirmed to lead, and the remaining shards.
     pub async fn confirmed_here(&self, stream: StreamId, shards: &[ShardId]) -> Result<Confirmed, ApiError> {
         let confirmed = join_all(shards.iter().map(|&shard| self.leads(shard))).await;
         let (mut mine, mut others) = (Vec::new(), BTreeSet::new());
@@ -97,7 +98,7 @@ impl Reads {
         Ok((extents, others))
     }
 
-    /// Whether this node is confirmed to lead a shard, and shows readers all that was acknowledged before the call.
+    /// Returns whether this node is confirmed to lead a shard and has applied everything acknowledged before the call.
     async fn leads(&self, shard: ShardId) -> bool {
         let Route::Here(handle) = self.region().route(shard) else { return false };
         let left = self.left_of(shard);
@@ -109,7 +110,7 @@ impl Reads {
         tokio::time::timeout(CONFIRM_WITHIN, confirmed).await.is_ok_and(|confirmed| confirmed.is_some())
     }
 
-    /// The last seq that is left of a past incarnation's shard.
+    /// Returns the last seq that survives of a past incarnation's shard.
     fn left_of(&self, shard: ShardId) -> Seq {
         let state = self.catalog().state();
         let Some(row) = state.region(shard.origin.region) else { return Seq::ZERO };

@@ -61,24 +61,24 @@ impl NodeContext {
         }))
     }
 
-    /// The node has recovered, is part of its cluster, and leads its shards.
+    /// Marks the node as ready: it has recovered, joined its cluster and leads its shards.
     pub fn set_ready(&self) {
         self.0.ready.store(true, Ordering::Release);
     }
 
-    /// The node has recovered, but does not find its shards' leaders: it serves reads of what it holds, which is
-    /// committed, and refuses publishes. It never tells readers that they have caught up, and does not answer where a
-    /// lane ends or a time begins.
+    /// Marks the node as read-only: it has recovered but cannot find its shard leaders. It serves the committed data
+    /// that it holds and rejects publishes. It never tells readers that they have caught up, and does not resolve lane
+    /// ends or timestamps.
     pub fn set_readable(&self) {
         self.0.readable.store(true, Ordering::Release);
     }
 
-    /// Refuses new requests from now on; open ones are answered.
+    /// Rejects new requests from now on. Open requests still complete.
     pub fn drain(&self) {
         self.0.draining.send_replace(true);
     }
 
-    /// Whether requests are taken.
+    /// Whether the node accepts requests.
     pub fn is_ready(&self) -> bool {
         self.0.ready.load(Ordering::Acquire) && !self.is_draining()
     }
@@ -89,7 +89,7 @@ impl NodeContext {
 
     /// Resolves when the node begins to stop.
     pub async fn until_draining(&self) {
-        // It cannot fail: the sender lives as long as this.
+        // This cannot fail, because `self` owns the sender.
         let _ = self.0.draining.subscribe().wait_for(|draining| *draining).await;
     }
 
@@ -97,21 +97,21 @@ impl NodeContext {
         if self.is_ready() { Ok(()) } else { Err(self.not_ready()) }
     }
 
-    /// Checks that reads are served.
+    /// Checks that the node serves reads.
     ///
     /// # Errors
-    /// NOT_READY: the node is stopping, or has just started.
+    /// NOT_READY if the node is starting or stopping.
     pub fn check_readable(&self) -> Result<(), ApiError> {
         let is_readable = self.is_ready() || self.reads_alone();
         if is_readable { Ok(()) } else { Err(self.not_ready()) }
     }
 
-    /// Whether reads are served and publishes are not.
+    /// Whether the node serves reads but rejects publishes.
     fn reads_alone(&self) -> bool {
         self.0.readable.load(Ordering::Acquire) && !self.is_ready() && !self.is_draining()
     }
 
-    /// The error while the node starts or stops.
+    /// Returns the NOT_READY error for the node's current state.
     pub fn not_ready(&self) -> ApiError {
         let message = if self.is_draining() {
             "this node is stopping; try again, or use another node"

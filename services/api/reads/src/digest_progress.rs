@@ -5,10 +5,9 @@ use std::time::Duration;
 use meridian_shard::Digested;
 use parking_lot::Mutex;
 
-/// How often progress is reported.
 pub const TELL_EVERY: Duration = Duration::from_millis(500);
 
-/// Events and bytes that were read of each part.
+/// The events and bytes read so far, for each part of a digest.
 #[derive(Debug, Default)]
 pub struct DigestProgress(Mutex<Counted>);
 
@@ -18,26 +17,25 @@ struct Counted {
     has_news: bool,
 }
 
-/// The number of a part.
+/// The index of a part.
 #[derive(Clone, Copy, Debug)]
 pub struct PartNo(usize);
 
 impl DigestProgress {
-    /// A part begins.
     pub fn begin(&self) -> PartNo {
         let mut counted = self.0.lock();
         counted.parts.push(Digested::default());
         PartNo(counted.parts.len() - 1)
     }
 
-    /// Sets a part's progress; back to nothing if it is read again elsewhere.
+    /// Sets a part's progress. It returns to zero if the part is restarted on another node.
     pub fn count(&self, part: PartNo, so_far: Digested) {
         let mut counted = self.0.lock();
         counted.parts[part.0] = so_far;
         counted.has_news = true;
     }
 
-    /// Awaits something that reports no progress, and reports that it goes on.
+    /// Awaits a future that reports no progress, and keeps updates flowing meanwhile.
     pub async fn while_waiting<T>(&self, wait: impl Future<Output = T>) -> T {
         tokio::pin!(wait);
         loop {
@@ -57,7 +55,7 @@ impl DigestProgress {
         self.0.lock().parts.iter().fold(Digested::default(), add)
     }
 
-    /// The sum, if anything has moved since the last call: a hung disk must show as silence.
+    /// Returns the sum if there was progress since the last call. A hung disk must produce no updates.
     pub fn news(&self) -> Option<Digested> {
         let has_news = std::mem::take(&mut self.0.lock().has_news);
         has_news.then(|| self.sum())

@@ -1,4 +1,4 @@
-//! Digests of ranges of lanes, on whichever of the region's nodes, with progress reports while they are computed.
+//! Computes digests of lane ranges on any of the region's nodes, and reports progress meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,11 +14,10 @@ use crate::gather::{Gathered, SEEK_WITHIN};
 use crate::own_replicas::unreadable;
 use crate::reads::Reads;
 
-/// Memory of a call, and of each of its lanes.
+/// Memory that is reserved for a call, and for each of its lanes.
 const CALL_BYTES: u64 = 1 << 20;
 const LANE_BYTES: u64 = 6 << 10;
 
-/// The ranges of a request.
 pub fn ranges_of(ranges: &[v1::LaneRange]) -> Result<Vec<LaneRange>, ApiError> {
     let range = |range: &v1::LaneRange| {
         let lane = range.lane.as_ref();
@@ -31,7 +30,7 @@ pub fn ranges_of(ranges: &[v1::LaneRange]) -> Result<Vec<LaneRange>, ApiError> {
     ranges.iter().map(range).collect()
 }
 
-/// The error for a lane whose origin is not in the catalog, or not yet.
+/// Returns the error for a lane whose origin is not in this node's catalog.
 pub fn unknown_writer(lane: Lane) -> ApiError {
     let message =
         format!("this node does not know the origin of lane {lane}; if the origin is new, try again");
@@ -55,14 +54,14 @@ fn to_wire(digest: LaneDigest, of_batches: bool) -> v1::DigestLaneResponse {
 }
 
 impl Reads {
-    /// The digest of a range on this node's disk. A single one has no progress reports, so it is read with priority.
+    /// Computes the digest of one range on this node's disk. It has no progress reports, so it is read with priority.
     pub async fn digest_here(&self, range: LaneRange) -> Result<v1::DigestLaneResponse, ApiError> {
         let digests = self.host().reader().digests(vec![range], DigestPriority::Urgent, |_| {}).await;
         let digest = digests.and_then(|mut digests| digests.pop()).ok_or_else(|| self.not_ready())?;
         digest.map(|digest| to_wire(digest, range.of_batches)).map_err(|error| unreadable(&error))
     }
 
-    /// The digests of many ranges, in their order.
+    /// Computes the digests of ranges on this node's disk, in the given order.
     async fn digests_here(
         &self,
         ranges: Vec<LaneRange>,
@@ -72,7 +71,7 @@ impl Reads {
         let room = tally.while_waiting(self.digest_budget().acquire(CALL_BYTES + lanes * LANE_BYTES)).await;
         let (part, counted) = (tally.begin(), tally.clone());
         let told = move |so_far| {
-            // Held until reading has ended, which may outlive this call.
+            // The permit is held until reading ends, which may outlive this call.
             let _held = &room;
             counted.count(part, so_far);
         };
@@ -87,7 +86,7 @@ impl Reads {
         Ok(digests.into_iter().zip(of_batches).map(outcome).collect())
     }
 
-    /// The digests of many ranges for another node; those that this one does not serve are marked so.
+    /// Computes digests for another node. Ranges that this node does not serve are marked as unreachable.
     pub async fn served_digests(
         &self,
         ranges: &[LaneRange],
@@ -103,7 +102,7 @@ impl Reads {
         Ok(numbered(outcomes.chain(elsewhere.into_iter().map(not_here))))
     }
 
-    /// The digests of many ranges, from whichever nodes have them.
+    /// Computes the digests of ranges on the nodes that store them.
     pub async fn digest_ranges(
         &self,
         ranges: &[LaneRange],

@@ -1,6 +1,6 @@
-//! What other regions hold of a stream: this one may have dropped it early, or never got it.
+//! Finds the offsets of a stream that other regions store, for events that this region deleted early or never received.
 //!
-//! In: a stream's shards. Out: who has which offsets, within seconds. Must never hold up anybody for nodes that were silent a moment ago.
+//! Nodes that were recently unreachable are skipped, so that they do not delay readers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::extents::{Extent, extents_of};
 use crate::reads::Reads;
 use meridian_region::Standing;
 
-/// What a node of another region has of a lane.
+/// The offset range of a lane that a node of another region stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holding {
     pub region: RegionName,
@@ -21,28 +21,29 @@ pub struct Holding {
     pub end: Offset,
 }
 
-/// Of each lane.
+/// The remote ranges of each lane.
 pub type Holdings = BTreeMap<Lane, Vec<Holding>>;
 
-/// What a region was to have before the first events that it has.
+/// The events that this region should have before its first stored ones.
 #[derive(Debug, Default)]
 pub struct Lacking {
-    /// By lane and offset.
+    /// Sorted by lane and offset.
     gaps: Vec<Gap>,
-    /// Where other regions have lanes from.
+    /// The first offset of each lane in any other region.
     elsewhere: BTreeMap<Lane, Offset>,
-    /// What was received before is not wanted.
+    /// Events received before this time are ignored.
     since: Timestamp,
     trimmed: Option<Cursor>,
 }
 
 impl Lacking {
-    /// Where a reader begins a lane that this region has from `start` on: it gets what others have, and is told of the rest.
+    /// Returns where a reader starts in a lane that this region has from `start`. The reader gets what other regions
+    /// have, and gap notices for the rest.
     pub fn begin(&self, lane: Lane, start: Offset) -> Offset {
         let elsewhere = self.elsewhere.get(&lane).copied();
         let mut begin = start;
         for gap in self.gaps.iter().rev().filter(|gap| gap.lane == lane && gap.newest >= self.since) {
-            // Where only its end is wanted, another region knows better from where.
+            // If only the end of the gap is needed, another region knows the exact start.
             let is_held = gap.oldest() < self.since && elsewhere.is_some_and(|first| first < gap.next);
             if gap.next >= begin && !is_held {
                 begin = begin.min(gap.first);
@@ -60,13 +61,14 @@ impl Lacking {
 }
 
 impl Reads {
-    /// Whether a node is of another region.
+    /// Returns whether a node is in another region.
     pub fn is_elsewhere(&self, node: NodeId) -> bool {
         let home = self.host().home().region;
         self.catalog().state().node(node).is_some_and(|row| row.region != home)
     }
 
-    /// What other regions hold of a stream in some shards, as far as they say so now. With a time: from then on.
+    /// Returns the ranges of a stream that reachable other regions store in the given shards, optionally only from
+    /// `since`.
     pub async fn held_elsewhere(
         &self,
         stream: StreamId,
@@ -100,7 +102,7 @@ impl Reads {
         holdings
     }
 
-    /// What readers from the start, or from a time, are to get or be told of, though this region has only later events.
+    /// Returns the missing events that a reader from the start, or from `since`, must receive or be notified of.
     pub async fn lacking_since(&self, stream: StreamId, since: Option<Timestamp>) -> Lacking {
         let (state, gaps) = (self.catalog().state(), self.missed_of(stream));
         let may_lack = self.drops_oldest() || !gaps.is_empty();
@@ -108,7 +110,7 @@ impl Reads {
         let keeping = state.keeping(stream, self.host().home().region);
         let since = self.kept_since(stream).max(since);
         let held = match keeping.bytes {
-            // How much of a lane that would be is known here alone.
+            // With a size limit, only this region knows how much of a lane it would retain.
             Some(_) => Holdings::new(),
             None => self.held_elsewhere(stream, &self.shards_of_stream(row), since).await,
         };
@@ -119,7 +121,7 @@ impl Reads {
         Lacking { gaps, elsewhere, since: since.unwrap_or_default(), trimmed: keeping.trimmed }
     }
 
-    /// From when on this region is to have the events of a stream; none: no time lets them go.
+    /// Returns the time from which this region should retain a stream's events, or `None` if it has no age limit.
     pub fn kept_since(&self, stream: StreamId) -> Option<Timestamp> {
         let age = self.catalog().state().keeping(stream, self.host().home().region).age?;
         Some(Timestamp(
@@ -133,7 +135,7 @@ impl Reads {
         before(keeping.trimmed.as_ref(), lane)
     }
 
-    /// Those that still mean something, with what.
+    /// Returns the gaps that are still relevant, each with its status.
     pub fn standing_gaps(&self) -> Vec<(Gap, Standing)> {
         let (state, home, now) = (self.catalog().state(), self.host().home().region, self.clock().now());
         let standing = |gap: Gap| {
@@ -144,7 +146,7 @@ impl Reads {
         gaps.filter(|(_, standing)| *standing != Standing::Over).collect()
     }
 
-    /// Those of a stream that the region would still keep.
+    /// Returns a stream's gaps whose events this region would still retain.
     pub fn missed_of(&self, stream: StreamId) -> Vec<Gap> {
         let is_missed =
             |(gap, standing): &(Gap, Standing)| gap.lane.stream == stream && *standing == Standing::Missed;
@@ -166,7 +168,7 @@ mod tests {
     #[test]
     fn a_reader_begins_where_the_region_was_to_have_events() {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
-        // The event at an offset was received at that time.
+        // In this test, an event's receive time equals its offset.
         let early = |first, next| Gap {
             lane,
             first: Offset(first),

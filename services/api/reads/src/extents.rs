@@ -1,4 +1,4 @@
-//! The extents of a stream's lanes: which offsets the region holds, on whichever node.
+//! Looks up the extents of a stream's lanes: the offset ranges that the region stores, on any of its nodes.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use crate::gather::{Gathered, SEEK_WITHIN, not_here};
 use crate::peers::PeerError;
 use crate::reads::Reads;
 
-/// The offsets that are held of a lane.
+/// The offset range of a lane that the region stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
     pub lane: Lane,
     pub start: Offset,
     pub end: Offset,
     pub bytes: u64,
-    /// The first offset at the time that was asked for, or the end.
+    /// The first offset at or after the requested time, or `end` if there is none.
     pub at: Offset,
     /// Offset at which readers wait for an open transaction, or the lane's end if there is none.
     pub stable: Offset,
@@ -28,24 +28,26 @@ impl Reads {
         Some(self.stable_offset(extent.lane, extent.stable, extent.end)).filter(|stable| *stable < extent.end)
     }
 
-    /// How far committed reads go in a lane whose oldest open transaction begins at `first_open`.
+    /// Returns the offset up to which committed reads may go in a lane whose oldest open transaction begins at
+    /// `first_open`.
     pub fn stable_offset(&self, lane: Lane, first_open: Offset, end: Offset) -> Offset {
         if first_open >= end { first_open } else { self.skipped_before(lane).clamp(first_open, end) }
     }
 
-    /// The offset before which readers do not wait for open transactions: they were skipped, or nobody is left to end them.
+    /// Returns the offset before which readers do not wait for open transactions, because they were skipped or their
+    /// origin no longer exists.
     pub fn skipped_before(&self, lane: Lane) -> Offset {
         if self.is_written(lane) { self.region().placement().skipped_before(lane) } else { Offset(u64::MAX) }
     }
 
-    /// Whether a lane's region was neither restored nor removed.
+    /// Returns whether a lane's origin can still write to it: its region was neither restored nor removed.
     pub fn is_written(&self, lane: Lane) -> bool {
         let state = self.catalog().state();
         state.region(lane.origin.region).is_some_and(|region| region.origin() == lane.origin)
             && state.nodes().any(|node| node.region == lane.origin.region)
     }
 
-    /// The extents of a stream's lanes in some shards, in order.
+    /// Returns the extents of a stream's lanes in the given shards, sorted by lane.
     ///
     /// # Errors
     /// SHARD_UNREACHABLE, DAMAGED.
@@ -64,7 +66,7 @@ impl Reads {
         Ok(extents)
     }
 
-    /// The same in no order, as far as nodes serve the shards within `patience`.
+    /// Returns, unsorted, the extents from those shards that a node serves within `timeout`.
     ///
     /// # Errors
     /// DAMAGED.
@@ -84,7 +86,6 @@ impl Reads {
     }
 }
 
-/// Extents from another node's response.
 pub(crate) fn extents_of(answer: &v1::ReadExtentsResponse) -> Result<Vec<Extent>, ApiError> {
     answer.lanes.iter().map(extent).collect()
 }
@@ -105,7 +106,6 @@ fn extent(extent: &v1::ReadExtent) -> Result<Extent, ApiError> {
     })
 }
 
-/// Extents for another node's request.
 pub fn lanes_of(extents: Vec<Extent>) -> Vec<v1::ReadExtent> {
     let lanes = extents.into_iter().map(|extent| v1::ReadExtent {
         lane: Some(extent.lane.into()),

@@ -1,4 +1,4 @@
-//! Asks the nodes that hold some shards, and puts their answers together.
+//! Queries the nodes that store a set of shards, and collects their responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,12 +13,12 @@ use crate::peers::PeerError;
 use crate::read_source::{ReadSource, choose};
 use crate::reads::Reads;
 
-/// How long a shard's holders are looked for: elections, and failovers, are over by then.
+/// Timeout for finding a node that serves a shard. Elections and failovers finish within this time.
 pub const SEEK_WITHIN: Duration = Duration::from_secs(3);
 const SEEK_EVERY: Duration = Duration::from_millis(50);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// The answers, and the shards that no reachable node serves.
+/// The collected responses, and the shards that no reachable node serves.
 pub struct Gathered<T> {
     pub parts: Vec<T>,
     pub missing: BTreeSet<ShardId>,
@@ -41,7 +41,7 @@ impl Reads {
         ApiError::new(Reason::ShardUnreachable, message).with("shard", shard).retry_after(RETRY_AFTER)
     }
 
-    /// The shard of a lane; none: the catalog knows no such writer.
+    /// Returns the shard of a lane, or `None` if its origin is not in the catalog.
     pub fn shard_of(&self, lane: Lane) -> Option<ShardId> {
         let state = self.catalog().state();
         let writer = state.region(lane.origin.region)?;
@@ -50,7 +50,7 @@ impl Reads {
         is_known.then_some(ShardId { origin: lane.origin, no })
     }
 
-    /// The shards of a stream's partitions, of all writers.
+    /// Returns the shards of a stream's partitions, for all origins.
     pub fn shards_of_stream(&self, row: &StreamRow) -> BTreeSet<ShardId> {
         let state = self.catalog().state();
         let partitions = || (0..row.settings.partitions).map(Partition);
@@ -64,8 +64,8 @@ impl Reads {
         state.regions().flat_map(|region| of_region(region)).collect()
     }
 
-    /// Asks the holders of some shards: `here` answers for those that this node serves, `there` for another node's,
-    /// with those that it does not serve after all. Each shard is answered for once.
+    /// Queries each shard once. `local` handles the shards that this node serves. `remote` queries another node, and
+    /// also returns the shards that it turns out not to serve.
     pub async fn gather<T, H, O>(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
@@ -129,14 +129,14 @@ impl Reads {
                 return Ok(Gathered { parts, missing });
             }
             if nobody {
-                // All were asked. After an election they may serve it.
+                // Every replica has been tried. One may serve the shard after an election.
                 shunned.clear();
                 tokio::time::sleep(SEEK_EVERY).await;
             }
         }
     }
 
-    /// The same, failing if a shard is missing.
+    /// Like [`Self::gather`], but fails if a shard is unreachable.
     pub async fn gather_all<T, H, O>(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
@@ -155,7 +155,8 @@ impl Reads {
     }
 }
 
-/// The shards that a node does not serve. Malformed ones cannot be among those that it was asked for.
+/// Parses the shards that a node reports as not served. Malformed entries are skipped, since they cannot have been
+/// requested.
 pub fn not_here(shards: &[v1::ShardRef]) -> BTreeSet<ShardId> {
     shards.iter().filter_map(|shard| ShardId::try_from(shard).ok()).collect()
 }

@@ -1,4 +1,4 @@
-//! Rows that shards' logs keep, from whichever node of the region holds them.
+//! Reads the key-value rows that are stored in shards' logs, from any node of the region.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,14 +17,14 @@ use crate::reads::Reads;
 /// How long a confirmed read waits for a leader before it reads any replica instead.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Which rows.
+/// Selects a page of rows.
 #[derive(Clone, Debug, Default)]
 pub struct Wanted {
-    /// What their keys begin with.
+    /// The prefix of the keys.
     pub prefix: Vec<u8>,
-    /// Keys behind this one; none: all.
+    /// If set, only keys after this one are returned.
     pub after: Option<Vec<u8>>,
-    /// Of each shard, at most.
+    /// Maximum number of rows per shard.
     pub limit: usize,
 }
 
@@ -39,11 +39,10 @@ impl Wanted {
     }
 }
 
-/// The rows of shards.
 pub type ByShard = Vec<(ShardId, Vec<KeptRow>)>;
 
 impl Reads {
-    /// The rows of some shards, as far as nodes in reach hold them.
+    /// Reads rows from the given shards. Shards that no reachable node serves are omitted.
     pub async fn kept_rows(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
@@ -51,13 +50,13 @@ impl Reads {
     ) -> Result<ByShard, ApiError> {
         let here = |shards| self.kept_here(shards, wanted.clone());
         let there = |node, shards| self.kept_at(node, shards, wanted);
-        // Those that nobody has now are left out: copies of a region that was never heard, mostly.
+        // Omitted shards are mostly mirrors of a region that has never connected.
         let Gathered { parts, .. } = self.gather(shards, Duration::ZERO, here, there).await?;
         Ok(parts.concat())
     }
 
-    /// Like [`Gateway::kept_rows`], but includes every change that this region acknowledged before the call. A shard without a confirmed
-    /// leader is read from any replica, so the call also works without a majority.
+    /// Like [`Gateway::read_rows`], but includes every change that this region acknowledged before the call. A shard
+    /// without a confirmed leader is read from any replica, so the call also works without a majority.
     pub async fn confirmed_rows(
         &self,
         mut shards: BTreeSet<ShardId>,
@@ -105,14 +104,14 @@ impl Reads {
         }
     }
 
-    /// The rows in another node's replicas, and the shards that it does not serve.
+    /// Returns the rows in another node's replicas, and the shards that it does not serve.
     async fn kept_at(
         &self,
         node: NodeId,
         shards: Vec<ShardId>,
         wanted: &Wanted,
     ) -> Result<(ByShard, BTreeSet<ShardId>), PeerError> {
-        // One by one: a message has room for the rows of one.
+        // Send one request per shard, because a message may only fit the rows of one.
         let ask = |shard| async move { self.peers().kept(node, &[shard], wanted.to_request()).await };
         let answers = try_join_all(shards.into_iter().map(ask)).await?;
         let of = |rows: v1::KeptRows| {
@@ -125,7 +124,7 @@ impl Reads {
         Ok((rows, missing))
     }
 
-    /// The rows of shards of which this node has a replica.
+    /// Reads rows from this node's replicas.
     pub async fn kept_here(&self, shards: Vec<ShardId>, wanted: Wanted) -> Result<ByShard, ApiError> {
         let reader = self.host().reader();
         blocking(move || {
@@ -139,7 +138,6 @@ impl Reads {
     }
 }
 
-/// Rows for another node's request.
 pub fn rows_of(rows: ByShard) -> Vec<v1::KeptRows> {
     let row = |KeptRow { key, value }: KeptRow| v1::KeptRow { key, value };
     let of = |(shard, rows): (ShardId, Vec<KeptRow>)| v1::KeptRows {
@@ -149,7 +147,6 @@ pub fn rows_of(rows: ByShard) -> Vec<v1::KeptRows> {
     rows.into_iter().map(of).collect()
 }
 
-/// What another node wants.
 pub fn wanted_by(request: &v1::ReadKeptRequest) -> Wanted {
     let after = Some(request.after.to_vec()).filter(|after| !after.is_empty());
     Wanted { prefix: request.prefix.to_vec(), after, limit: request.limit as usize }

@@ -1,6 +1,6 @@
-//! Looks up what the index knows about one lane: where a timestamp begins, and which producers wrote to it.
+//! Queries a lane's index for the offset of a timestamp and for the lane's producers.
 //!
-//! In: a lane. Out: the answer of a node of this region that holds it. Must never read events.
+//! A node of this region that stores the lane responds, without reading any events.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use meridian_wire::{ApiError, v1};
 use crate::own_replicas::blocking;
 use crate::reads::Reads;
 
-/// Most producers listed for a lane, besides those with an open transaction.
+/// Maximum number of producers listed for a lane, excluding those with an open transaction.
 const PRODUCERS_LISTED: usize = 1000;
 
-/// Answers from this node's replica.
+/// Queries the index of this node's replica.
 pub async fn lane_index_here(
     reads: &Reads,
     lane: Lane,

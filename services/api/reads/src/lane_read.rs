@@ -1,4 +1,4 @@
-//! Batches that were read from a lane, on whichever node, and the memory for them.
+//! Defines the batches that a lane read returns, and reserves memory for them.
 
 use bytes::Bytes;
 use meridian_batch::{BatchError, BatchView, outside_transaction};
@@ -16,12 +16,12 @@ pub struct LaneBatch {
     pub events: u32,
     pub hlc: u64,
     pub batch: Bytes,
-    /// Of its transaction.
+    /// The outcome of the batch's transaction.
     pub fate: Fate,
 }
 
 impl LaneBatch {
-    /// Says that nothing before this offset is kept: a batch of no events.
+    /// Returns an empty batch, which signals that nothing before `base` is retained.
     pub fn none_before(base: Offset) -> Self {
         Self { base, events: 0, hlc: 0, batch: Bytes::new(), fate: Fate::Committed }
     }
@@ -30,19 +30,19 @@ impl LaneBatch {
         Offset(self.base.0.saturating_add(u64::from(self.events)))
     }
 
-    /// Whether its offsets have no events for those who read what is committed: it is a marker, or aborted.
+    /// Returns whether read-committed readers skip this batch, because it is a marker or was aborted.
     pub fn is_hidden(&self) -> bool {
         self.fate == Fate::Aborted || BatchView::new(&self.batch).is_ok_and(|view| view.is_control())
     }
 }
 
-/// What the bus's own readers get of a read. They know of no transactions: what is committed looks like any other batch, they wait where one is open,
-/// and miss what nobody knows the end of. The lane's end for them.
+/// Converts a read and its end offset for native readers, which are unaware of transactions. Committed batches appear
+/// as plain batches, the read ends at an open transaction, and batches with an unknown outcome become a gap.
 pub fn committed((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<LaneBatch>, Offset) {
     let mut given: Vec<LaneBatch> = Vec::with_capacity(batches.len());
     for batch in batches {
         if batch.fate == Fate::Unknown {
-            // Consecutive ones make one gap.
+            // Consecutive batches with an unknown outcome form one gap.
             given.pop_if(|last| last.fate == Fate::Unknown);
         }
         given.push(match batch.fate {
@@ -58,7 +58,6 @@ pub fn committed((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<LaneBatch
     (given, end)
 }
 
-/// As nodes tell it each other.
 pub fn fate_to_wire(fate: Fate) -> Told {
     match fate {
         Fate::Committed => Told::Unspecified,
@@ -68,7 +67,6 @@ pub fn fate_to_wire(fate: Fate) -> Told {
     }
 }
 
-/// The inverse.
 pub(crate) fn fate_of(told: Told) -> Fate {
     match told {
         Told::Unspecified => Fate::Committed,
@@ -103,7 +101,7 @@ where
         let (batches, end) = read().await?;
         let bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
         if bytes <= room.bytes() || wanted >= budget.capacity() {
-            // The rest is returned.
+            // Release the unused part of the permit.
             return Ok((batches, end, room.split(bytes)));
         }
         wanted = bytes;

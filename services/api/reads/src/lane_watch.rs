@@ -7,31 +7,31 @@ use meridian_types::{Hlc, Lane, Seq, ShardId, StreamId};
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{StreamExt as _, StreamMap};
 
-/// Lanes with new events.
+/// The lanes that have new events.
 #[derive(Debug)]
 pub enum Grown {
-    /// These.
+    /// Exactly these lanes.
     Lanes(Vec<Lane>),
-    /// Any lane of this shard: its newest frames are no longer in memory.
+    /// Possibly any lane of this shard, because its newest frames are no longer in memory.
     AnyOf(ShardId),
 }
 
-/// The shards that are watched for a stream. Publishes to other streams do not wake its readers.
+/// Watches shards for new events of one stream. Publishes to other streams do not wake its readers.
 pub struct GrowthWatch {
     stream: StreamId,
     reader: Reader,
     shards: StreamMap<ShardId, WatchStream<Progress>>,
-    /// How far each was applied at the last check, and the HLC of that frame if it is known.
+    /// Each shard's applied seq at the last check, and the HLC of that frame if it is known.
     applied: BTreeMap<ShardId, (Seq, Hlc)>,
 }
 
 impl GrowthWatch {
-    /// Watches nothing yet.
+    /// Creates a watch without any shards.
     pub fn new(stream: StreamId, host: &ShardHost) -> Self {
         Self { stream, reader: host.reader(), shards: StreamMap::new(), applied: BTreeMap::new() }
     }
 
-    /// Watches a shard for what is applied from now on.
+    /// Watches a shard for frames that are applied from now on.
     pub fn watch(&mut self, shard: &ShardHandle) {
         let mut watch = shard.watch();
         let progress = watch.borrow_and_update().clone();
@@ -39,13 +39,12 @@ impl GrowthWatch {
         self.shards.insert(shard.id, WatchStream::from_changes(watch));
     }
 
-    /// The same for what was applied after `seq`, by now or from now on.
+    /// Watches a shard for frames after `seq`, including those that are already applied.
     pub fn watch_after(&mut self, shard: &ShardHandle, seq: Seq) {
         self.applied.insert(shard.id, (seq, Hlc::ZERO));
         self.shards.insert(shard.id, WatchStream::new(shard.watch()));
     }
 
-    /// Watches it no more.
     pub fn leave(&mut self, shard: ShardId) {
         self.shards.remove(&shard);
         self.applied.remove(&shard);
@@ -61,7 +60,7 @@ impl GrowthWatch {
         self.applied.get(&shard).map_or(Hlc::ZERO, |(_, hlc)| Hlc(hlc.0.saturating_add(1)))
     }
 
-    /// Waits for new events; none: nothing is watched. Cancel safe.
+    /// Waits for new events. Returns `None` if no shard is watched. Cancel safe.
     pub async fn next(&mut self) -> Option<Grown> {
         loop {
             let (shard, progress) = self.shards.next().await?;

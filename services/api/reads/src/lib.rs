@@ -1,7 +1,7 @@
-//! Reads of what the region holds, on whichever of its nodes, and of what only other regions hold.
+//! Reads the region's data from any of its nodes, and data that only other regions store.
 //!
-//! Flows in: shards and lanes to read. Flows out: what their holders say. Must never ask a third node for another: two nodes that
-//! see placement differently would ask each other in a circle.
+//! A read from another node is never forwarded to a third: two nodes with different views of placement would forward it
+//! in a loop.
 
 pub mod anywhere;
 pub mod backlog;

@@ -1,23 +1,23 @@
-//! What would be lost of a shard with this region, by the durable marks of the others. Pure.
+//! Computes how much of a shard would be lost with this region, from the other regions' durable marks. Performs no I/O.
 //!
-//! Regions send their marks when they connect. So a node that has just started knows few, and not what others have of
-//! the log that it found; what was written since is elsewhere only if a mark says so.
+//! Regions send their marks when they connect, so a node that has just started may not know how much of its existing
+//! log they have. Frames written since the start are in another region only if a mark says so.
 
 use meridian_mirror::DurableMark;
 use meridian_shard::Totals;
 use meridian_types::Seq;
 
-/// What other regions lack of a shard.
+/// The part of a shard that another region lacks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Missing {
-    /// The last frame that they have.
+    /// The last frame that the other region has.
     pub after: Seq,
-    /// Events and bytes.
+    /// The missing events and bytes.
     pub totals: Totals,
 }
 
 impl Missing {
-    /// What a region with this mark lacks.
+    /// Returns the part that a region with this mark lacks.
     pub fn beyond(mark: DurableMark, held: Totals) -> Self {
         let events = held.events.saturating_sub(mark.totals.events);
         let bytes = held.bytes.saturating_sub(mark.totals.bytes);
@@ -25,8 +25,10 @@ impl Missing {
     }
 }
 
-/// What no other region has; none: unknown. `marks`: the mark of each other region, if it sent one. `found`: the
-/// log's end when this node began to listen; none: it does not have all of the log yet.
+/// Returns the part of a shard that no other region has, or `None` if it is unknown.
+///
+/// `marks` has each other region's mark, if it sent one. `initial_end` is the log's end when this node started to
+/// receive marks, or `None` if its replica is still incomplete.
 pub(crate) fn loss(held: Totals, found: Option<Seq>, marks: &[Option<DurableMark>]) -> Option<Missing> {
     let most = marks.iter().flatten().max_by_key(|mark| mark.seq).copied().unwrap_or_default();
     let missing = Missing::beyond(most, held);
@@ -39,7 +41,7 @@ pub(crate) fn loss(held: Totals, found: Option<Seq>, marks: &[Option<DurableMark
 mod tests {
     use super::*;
 
-    /// A log with ten events a frame.
+    /// Returns the totals of a log with ten events per frame.
     fn totals(frames: u64) -> Totals {
         Totals { events: 10 * frames, bytes: 100 * frames }
     }

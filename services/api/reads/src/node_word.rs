@@ -1,4 +1,4 @@
-//! What this node says of itself for the view of the whole cluster.
+//! Builds this node's status report for the cluster overview.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,6 @@ use meridian_wire::v1;
 
 use crate::reads::Reads;
 
-/// What the node says of itself.
 pub fn node_word(reads: &Reads) -> v1::NodeWord {
     v1::NodeWord {
         usage: usage(reads),
@@ -20,7 +19,7 @@ pub fn node_word(reads: &Reads) -> v1::NodeWord {
     }
 }
 
-/// Its links into its region.
+/// Returns the status of this node's inbound links.
 pub fn inbound_links(reads: &Reads) -> Vec<v1::Link> {
     let region = &reads.me().region;
     let links = reads.links().statuses().into_iter();
@@ -33,7 +32,7 @@ pub fn inbound_links(reads: &Reads) -> Vec<v1::Link> {
     links
 }
 
-/// Its version and its disk; none: it has not looked at that yet.
+/// Returns this node's version and disk usage, or `None` before the first disk sample.
 pub fn usage(reads: &Reads) -> Option<v1::NodeUsage> {
     let usage = v1::NodeUsage {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -43,19 +42,19 @@ pub fn usage(reads: &Reads) -> Option<v1::NodeUsage> {
     reads.world_notes().disk.lock().tell(usage)
 }
 
-/// What comes into the shards that it leads, by the region that writes it; none: it has only just begun to look.
+/// Returns the ingest rate of the shards that this node leads, by origin region. `None` until there are enough samples.
 fn arrivals(reads: &Reads) -> Option<v1::Arrivals> {
     let home = reads.host().home();
     let mut led: BTreeMap<RegionId, Vec<ShardId>> = BTreeMap::new();
     for shard in reads.host().all() {
-        // What comes back of a past incarnation was not published now.
+        // Events recovered from a past incarnation are not new publishes.
         let is_news = shard.id.origin == home || shard.id.origin.region != home.region;
         if is_news && shard.progress().leads.is_some() {
             led.entry(shard.id.origin.region).or_default().push(shard.id);
         }
     }
     let (state, looks) = (reads.catalog().state(), reads.world_notes().arrivals.lock());
-    // Also where it leads nothing: whether it has looked.
+    // Return `None` without samples, even if the node leads no shard.
     let _ = looks.of([])?;
     let arrival = |(region, shards)| {
         let origin = state.region(region)?.name.to_string();

@@ -1,7 +1,9 @@
-//! Asks another region where its lanes of a stream end, so that readers of a grown stream can tell an idle lane from a late mirror.
+//! Fetches a stream's lane end offsets from their origin region, so that readers can tell an idle lane from a lagging
+//! mirror after a partition increase.
 //!
-//! The origin answers with confirmed ends, which include every event that was acknowledged before a batch that was already read here. A third
-//! region forwards the call if the origin cannot be reached directly. Must never keep readers waiting for an origin that does not answer.
+//! The origin returns confirmed ends, which include every event acknowledged before a batch that was already read here.
+//! A third region forwards the call if the origin is not directly reachable. Readers never wait indefinitely for an
+//! unresponsive origin.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// For how long events pass unchecked after a node of release 0.2.0 has answered, in milliseconds.
 const UNSUPPORTED_MS: u64 = 60 * 1000;
 
-/// A node's response; none: it is of release 0.2.0, or forwarded the call to such a node.
+/// A node's response. `None` if the node runs release 0.2.0 or forwarded the call to one that does.
 type Answer = Option<v1::ReadOriginEndsResponse>;
 
 impl Reads {
@@ -49,7 +51,7 @@ impl Reads {
         });
     }
 
-    /// Retries until the origin answers or the wait is over. `preferred` is the node that answered last.
+    /// Retries until the origin responds or the timeout expires. `preferred` is the node that responded last.
     async fn look_up_origin(
         &self,
         stream: StreamId,
@@ -92,7 +94,8 @@ impl Reads {
         }
     }
 
-    /// Lets everything pass that this node holds of an origin, even if the origin's clock is ahead.
+    /// Returns ends that release every batch this node has from an unreachable origin, even if the origin's clock is
+    /// ahead.
     fn without_origin(
         &self,
         stream: StreamId,
@@ -116,7 +119,7 @@ impl Reads {
         OriginEnds::unknown(stream, covers)
     }
 
-    /// Asks all nodes at once, so that dead ones cost no time. None: all have failed.
+    /// Queries all nodes concurrently, so that dead nodes add no delay. Returns `None` if every call fails.
     async fn first_answer(
         &self,
         nodes: Vec<NodeId>,
@@ -173,9 +176,11 @@ impl Reads {
     }
 }
 
-/// Up to which HLC batches pass after a failed lookup; none: readers keep waiting. `outage` is how long the link has been down.
+/// Returns the HLC up to which batches are released after a failed lookup, or `None` if readers must keep waiting.
+/// `outage` is how long the link has been down.
 ///
-/// Batches stored after the wait or the outage began do not pass: when they arrive, the origin is back.
+/// Batches stored after the wait or the outage began are not released, because their arrival shows that the origin is
+/// back.
 fn give_up(wanted: Hlc, now: Timestamp, waited: Duration, outage: Duration) -> Option<Hlc> {
     let ago = |time: Duration| {
         Hlc::at(Timestamp(now.0.saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))))

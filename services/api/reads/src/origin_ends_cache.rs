@@ -1,4 +1,5 @@
-//! The latest known ends of a stream's lanes in their origin. All readers on a node share them, and one lookup at a time.
+//! Caches the ends of a stream's lanes in their origin region. All readers on a node share the cache, with one lookup
+//! in flight at a time.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Ends that readers wait for are looked up again this often, which shows whether the origin is still there.
+/// Refresh interval for ends that readers wait for. A refresh also shows whether the origin is still reachable.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Above this many entries, those without a reader are dropped.
 const CACHED_ENTRIES: usize = 1024;
@@ -17,7 +18,7 @@ const CACHED_ENTRIES: usize = 1024;
 /// The result of one lookup.
 #[derive(Debug)]
 pub struct OriginEnds {
-    /// Where each lane ended, but at most one event into its oldest open transaction. Empty if the origin did not answer.
+    /// The end of each lane, capped at one event into its oldest open transaction. Empty if the origin did not respond.
     pub ends: Cursor,
     /// A batch with an HLC up to this one waits for no event beyond `ends`.
     pub covers: Hlc,
@@ -46,7 +47,7 @@ struct State {
     refreshed_at: Option<Instant>,
     /// The highest HLC that a reader has held back.
     wanted: Hlc,
-    /// A reader has asked since the last attempt began.
+    /// Whether a reader has requested a lookup since the last attempt began.
     is_requested: bool,
     has_task: bool,
     waiters: Vec<Arc<Notify>>,
@@ -57,7 +58,8 @@ impl SharedEnds {
         self.0.lock().latest.clone()
     }
 
-    /// A reader that knows `seen` holds back a batch. It is notified of newer ends. True: the caller must start the lookup task.
+    /// Requests newer ends than `seen` for a reader that is holding back a batch, and registers `waiter`. Returns
+    /// `true` if the caller must start the lookup task.
     pub fn request(&self, seen: &Arc<OriginEnds>, held: Hlc, waiter: &Arc<Notify>, now: Instant) -> bool {
         let mut state = self.0.lock();
         if !Arc::ptr_eq(&state.latest, seen) {
@@ -99,7 +101,7 @@ impl SharedEnds {
     }
 }
 
-/// See the module.
+/// The shared lane ends, per stream and origin.
 #[derive(Debug, Default)]
 pub struct OriginEndsCache(Mutex<HashMap<(StreamId, Origin), Arc<SharedEnds>>>);
 

@@ -1,4 +1,4 @@
-//! Reads of this node's own replicas, for its clients and for other nodes.
+//! Reads this node's local replicas on behalf of clients and other nodes.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::reads::Reads;
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 impl Reads {
-    /// The extents of a stream's lanes in this node's replicas of some shards.
+    /// Returns the extents of a stream's lanes in the local replicas of `shards`.
     pub async fn extents_here(
         &self,
         stream: StreamId,
@@ -44,7 +44,7 @@ impl Reads {
         .await
     }
 
-    /// Consecutive batches of a lane from this node's replica, and its end there.
+    /// Reads consecutive batches of a lane from the local replica. Also returns the lane's end offset.
     pub async fn read_here(
         &self,
         lane: Lane,
@@ -52,14 +52,14 @@ impl Reads {
         limit: usize,
     ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
         let reader = self.host().reader();
-        // Readers that keep up are served from memory, without another thread.
+        // Caught-up readers are served from the cache without a blocking thread.
         let cached = self.shard_of(lane).and_then(|shard| reader.cached_lane(shard, lane, from, limit));
         let read = match cached {
             Some(read) => read,
             None => blocking(move || reader.lane_frames(lane, from, limit)).await?,
         };
         if read.frames.is_empty() && from < read.end {
-            // Nothing of it is kept, up to the end that the lane had before it was read.
+            // No events are retained between `from` and the end offset observed before the read.
             return Ok((vec![LaneBatch::none_before(read.end)], read.end));
         }
         let events = read.frames.into_iter().filter(|frame| frame.header.kind == FrameKind::Events);
@@ -80,7 +80,7 @@ impl Reads {
     async fn find_fates(&self, lane: Lane, batches: &mut [LaneBatch]) -> Result<(), ApiError> {
         let (Some(first), Some(last)) = (batches.first(), batches.last()) else { return Ok(()) };
         let (reader, from, to) = (self.host().reader(), first.base, last.next());
-        // Where the lane begins is looked at last: with what it loses go the rows that tell of it.
+        // Read the lane's start offset last, because dropping events also drops their transaction index rows.
         let look =
             move || Ok((reader.fates(lane, from, to)?, reader.lane(lane)?.map_or(to, |state| state.start)));
         let (fates, start) = blocking(look).await?;
@@ -97,13 +97,13 @@ impl Reads {
     }
 }
 
-/// Whose transaction a batch has events of.
+/// Returns the producer ID if `batch` is a transactional data batch.
 fn transaction_of(batch: &LaneBatch) -> Option<ProducerId> {
     let view = BatchView::new(&batch.batch).ok()?;
     (view.is_transactional() && !view.is_control()).then(|| view.producer_id())
 }
 
-/// The error for what this node cannot read: of what is stored only where that is to blame.
+/// Converts a read error to NOT_READY if it is transient, and to DAMAGED otherwise.
 pub(crate) fn unreadable(error: &ReadError) -> ApiError {
     if error.is_passing() {
         let message = format!("this node cannot read its files at the moment ({error}); use another node");
@@ -112,10 +112,10 @@ pub(crate) fn unreadable(error: &ReadError) -> ApiError {
     ApiError::new(Reason::Damaged, error.to_string())
 }
 
-/// Reads the index or the disk on a blocking thread.
+/// Runs an index or disk read on a blocking thread.
 ///
 /// # Errors
-/// DAMAGED, or the node cannot read now, or is stopping.
+/// DAMAGED if the stored data is bad. NOT_READY if the failure is transient or the node is stopping.
 pub async fn blocking<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
 ) -> Result<T, ApiError> {

@@ -1,4 +1,5 @@
-//! The client of other nodes' ReadService, for what this node has no replica of: nodes of its region, and of other ones.
+//! Client for the `ReadService` of other nodes, in this region or another. Used to read shards that have no local
+//! replica.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,19 +24,19 @@ use crate::reads::Reads;
 use meridian_transport::call_limits::MESSAGE_BYTES;
 use meridian_types::RegionId;
 
-/// How often the heartbeat of a node that is asked something is checked: a stopped process keeps its connections.
+/// How often a peer's heartbeat is checked during a call. A stopped process keeps its connections open.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How long a node may take to begin an answer, where it need not read much.
+/// Timeout for calls that read little data.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// How long a node of another region may take for all of it. No heartbeats come from there.
+/// Timeout for an entire call to another region, whose nodes send no heartbeats here.
 const FAR_ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
-/// Asks the other nodes.
+/// Client for calls to other nodes.
 #[derive(Clone, Copy)]
 pub struct Peers<'a>(&'a Reads);
 
 impl Reads {
-    /// The other nodes of this region.
+    /// Returns a client for calls to other nodes.
     pub fn peers(&self) -> Peers<'_> {
         Peers(self)
     }
@@ -46,19 +47,19 @@ impl Reads {
     }
 }
 
-/// Why a node did not answer.
+/// A failed call to another node.
 #[derive(Debug)]
 pub enum PeerError {
-    /// It is unreachable or not ready. Another node may do.
+    /// The node is unreachable or not ready. Another node may succeed.
     Unreachable(String),
-    /// An error for the client.
+    /// An error to pass on to the client.
     Refused(ApiError),
 }
 
 impl From<Status> for PeerError {
     fn from(status: Status) -> Self {
         match ApiError::from_status(&status) {
-            // Errors between nodes are not for clients.
+            // Only these reasons concern the client. All others are internal to the cluster.
             Some(error) if matches!(error.reason, Reason::Damaged | Reason::InvalidArgument) => {
                 Self::Refused(error)
             }
@@ -78,7 +79,8 @@ impl Peers<'_> {
         Some(v1::ReadCall { from: Some(self.0.me().to_hello()), to_node: node.0 })
     }
 
-    /// Awaits a node's answer for as long as its heartbeats come, or as one in another region may take.
+    /// Awaits `response` while the node sends heartbeats, or until `REMOTE_RESPONSE_TIMEOUT` if it is in another
+    /// region.
     async fn while_heard<T>(
         self,
         node: NodeId,
@@ -104,7 +106,7 @@ impl Peers<'_> {
         }
     }
 
-    /// Consecutive batches of a lane, and its end on that node.
+    /// Reads consecutive batches of a lane from `node`. Also returns the lane's end offset on that node.
     pub async fn read_lane(
         self,
         node: NodeId,
@@ -131,7 +133,7 @@ impl Peers<'_> {
         .await
     }
 
-    /// In which frame of its shard an event lies, and its hlc.
+    /// Returns the seq and HLC of the frame that contains the event at `offset`.
     pub async fn find_frame(
         self,
         node: NodeId,
@@ -165,7 +167,7 @@ impl Peers<'_> {
         self.while_heard(node, answer).await
     }
 
-    /// Rows that the logs of some shards keep.
+    /// Reads the rows stored in the logs of `shards`.
     pub async fn kept(
         self,
         node: NodeId,
@@ -179,14 +181,14 @@ impl Peers<'_> {
         self.while_heard(node, answer).await
     }
 
-    /// Tells a node what this one uses of quotas.
+    /// Reports this node's quota usage to `node`.
     pub async fn tell_demand(self, node: NodeId, demands: Vec<v1::QuotaDemand>) -> Result<(), PeerError> {
         let request = v1::TellDemandRequest { call: self.call(node), demands };
         let mut client = self.client(node)?;
         self.while_heard(node, in_time(async { client.tell_demand(request).await.map(drop) })).await
     }
 
-    /// What a node says of a consumer group. It may wait for news, and say nothing for as long as the request allows.
+    /// Queries `node` about a consumer group. The node may long-poll for as long as the request allows.
     pub async fn ask_group(
         self,
         node: NodeId,
@@ -197,7 +199,7 @@ impl Peers<'_> {
         self.while_heard(node, async { Ok(client.ask_group(request).await?.into_inner()) }).await
     }
 
-    /// The extents of a stream's lanes in some shards.
+    /// Returns the extents of a stream's lanes in `shards`.
     pub async fn extents(
         self,
         node: NodeId,
@@ -216,7 +218,7 @@ impl Peers<'_> {
         self.while_heard(node, answer).await
     }
 
-    /// The same of shards that the node leads, confirmed after the call.
+    /// Returns the extents of a stream's lanes in shards that `node` leads, confirmed after the call arrives.
     pub async fn latest(
         self,
         node: NodeId,
@@ -230,7 +232,8 @@ impl Peers<'_> {
         self.while_heard(node, answer).await
     }
 
-    /// Where an origin's lanes end, from a node of another region; none: release 0.2.0 does not have the call.
+    /// Fetches an origin's lane end offsets from a node in another region. Returns `None` if it runs release 0.2.0,
+    /// which lacks the call.
     pub async fn origin_ends(
         self,
         node: NodeId,
@@ -245,7 +248,7 @@ impl Peers<'_> {
         }
     }
 
-    /// The digest of a part of a lane.
+    /// Returns the digest of a lane range.
     pub async fn digest(self, node: NodeId, range: LaneRange) -> Result<v1::DigestLaneResponse, PeerError> {
         let request = v1::ReadDigestRequest {
             call: self.call(node),
@@ -254,11 +257,11 @@ impl Peers<'_> {
             end: range.end.0,
         };
         let mut client = self.client(node)?;
-        // Without a time limit: all of it is read from the disk.
+        // No timeout, because the whole range is read from disk.
         self.while_heard(node, async { Ok(client.read_digest(request).await?.into_inner()) }).await
     }
 
-    /// The digests of many ranges, in their order.
+    /// Returns the digests of `ranges`, in the same order.
     pub async fn digests(
         self,
         node: NodeId,
@@ -277,7 +280,7 @@ impl Peers<'_> {
         outcomes
     }
 
-    /// None: the node is of an older version, which digests one range a call.
+    /// Digests all ranges in one call. Returns `None` if the node is too old to support that.
     async fn digests_at_once(
         self,
         node: NodeId,
@@ -340,7 +343,7 @@ impl Peers<'_> {
         Ok(outcomes)
     }
 
-    /// What other regions lack of some shards.
+    /// Returns the data in `shards` that other regions have not mirrored yet.
     pub async fn at_risk(
         self,
         node: NodeId,
@@ -353,7 +356,7 @@ impl Peers<'_> {
         self.while_heard(node, answer).await
     }
 
-    /// What a node says of itself; none: it is of version 0.1.0, and does not say.
+    /// Returns a node's status report, or `None` if it runs release 0.1.0, which lacks the call.
     pub async fn node_word(self, node: NodeId) -> Result<Option<v1::NodeWord>, PeerError> {
         let request = v1::ReadNodeRequest { call: self.call(node) };
         let mut client = self.client(node)?;
@@ -366,7 +369,7 @@ impl Peers<'_> {
         self.while_heard(node, answer).await
     }
 
-    /// Begins to watch a node for new events of a stream. `woken` is notified of updates.
+    /// Starts watching `node` for new events of a stream. `notify` is signalled on each update.
     pub fn watch(self, node: NodeId, stream: StreamId, woken: Arc<Notify>) -> Upstream {
         let (requests, queued) = mpsc::unbounded_channel();
         let inbox = Arc::new(Mutex::new(LaneUpdates::default()));
@@ -416,16 +419,16 @@ async fn in_time<T>(answer: impl Future<Output = Result<T, Status>>) -> Result<T
     tokio::time::timeout(ANSWER_WITHIN, answer).await.unwrap_or_else(late)
 }
 
-/// Updates that were not taken yet. Bounded by the number of lanes, however many arrive.
+/// Pending updates from a watched node. Their size is bounded by the number of lanes.
 #[derive(Debug, Default)]
 pub struct LaneUpdates {
-    /// Shards that the node serves, and of which any lane may have new events.
+    /// Shards that the node serves and in which any lane may have new events.
     pub here: BTreeSet<ShardId>,
-    /// Shards that it does not serve.
+    /// Shards that the node does not serve.
     pub not_here: BTreeSet<ShardId>,
     /// Lanes with new events.
     pub grown: BTreeSet<Lane>,
-    /// The connection is lost.
+    /// Whether the connection was lost.
     pub is_lost: bool,
 }
 
@@ -449,7 +452,7 @@ impl LaneUpdates {
     }
 }
 
-/// A watched node. Dropping it ends the watch.
+/// A lane watch on another node. Dropping it cancels the watch.
 pub struct Upstream {
     requests: mpsc::UnboundedSender<v1::WatchLanesRequest>,
     inbox: Arc<Mutex<LaneUpdates>>,
@@ -457,14 +460,12 @@ pub struct Upstream {
 }
 
 impl Upstream {
-    /// Watches another shard.
     pub fn add(&self, shard: ShardId) {
         let watch = vec![shard.into()];
-        // A lost connection is reported by `is_lost`.
+        // A lost connection is reported through `is_disconnected`.
         let _ = self.requests.send(v1::WatchLanesRequest { watch, ..v1::WatchLanesRequest::default() });
     }
 
-    /// Stops watching a shard.
     pub fn leave(&self, shard: ShardId) {
         let leave = vec![shard.into()];
         let _ = self.requests.send(v1::WatchLanesRequest { leave, ..v1::WatchLanesRequest::default() });

@@ -1,14 +1,14 @@
-//! Which replica a shard is read from. Pure.
+//! Chooses the replica from which a shard is read. Performs no I/O.
 
 use std::collections::BTreeSet;
 
 use meridian_region::Holders;
 use meridian_types::NodeId;
 
-/// Where a shard is read from.
+/// The replica from which a shard is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReadSource {
-    /// No reachable node serves it.
+    /// No reachable node serves the shard.
     Nowhere,
     /// This node's own replica.
     Here,
@@ -16,7 +16,7 @@ pub enum ReadSource {
     At(NodeId),
 }
 
-/// Prefers this node, then the leader, which has everything, then the present source, then any other holder.
+/// Prefers this node, then the leader (which has all the data), then the current source, then any other replica.
 pub fn choose(now: ReadSource, holders: &Holders, shunned: &BTreeSet<NodeId>) -> ReadSource {
     if holders.here {
         return ReadSource::Here;

@@ -1,5 +1,5 @@
-//! When this region's shards grew, by a steady clock: the age of their events must not jump when the system clock is
-//! corrected.
+//! Records when this region's shards received their frames. A steady clock is used, so that event ages do not jump when
+//! the system clock is corrected.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use meridian_shard::ShardHandle;
 use meridian_types::{Clock as _, ShardId, SteadyClock, Timestamp};
 use parking_lot::Mutex;
 
-/// See the module.
+/// The frame arrival times of each shard.
 #[derive(Debug, Default)]
 pub struct ShardAges {
     clock: SteadyClock,
@@ -16,7 +16,7 @@ pub struct ShardAges {
 }
 
 impl ShardAges {
-    /// Notes how long a replica is, once it has all that its region has acknowledged.
+    /// Samples a replica's applied position, once it has caught up with everything that its region acknowledged.
     pub fn look(&self, shard: &ShardHandle) {
         let progress = shard.progress();
         let mut births = self.births.lock();
@@ -25,7 +25,7 @@ impl ShardAges {
         }
     }
 
-    /// What is known of a shard.
+    /// Returns the recorded frame ages of a shard.
     pub fn of(&self, shard: ShardId) -> FrameAges {
         self.births.lock().get(&shard).cloned().unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! What the node around a gateway knows: its settings, its disk, its metrics. A gateway opens no file itself.
+//! The gateway's interface to its node's settings, disk and metrics. The gateway opens no files itself.
 
 use std::io;
 
@@ -8,39 +8,39 @@ use meridian_wire::v1;
 
 use meridian_overview::DiskUse;
 
-/// See the module.
+/// Node-level information and storage that the hosting process provides to the gateway.
 pub trait Surroundings: Send + Sync + 'static {
-    /// When the process began.
+    /// Returns the start time of the process.
     fn started(&self) -> Timestamp;
 
-    /// The settings in force, as a `node.toml`, without secrets.
+    /// Returns the effective settings as a `node.toml`, without secrets.
     fn configuration(&self) -> String;
 
-    /// What the admin listener serves at `/metrics`.
+    /// Returns the text that the admin listener serves at `/metrics`.
     fn metrics(&self) -> BoxFuture<'_, String>;
 
-    /// What tells whether production can rely on the node, as far as its process and its machine know. `measure`: also what was not measured
-    /// lately.
+    /// Returns the production-readiness facts about the node's process and machine. If `measure` is set, outdated
+    /// measurements are taken again.
     fn condition(&self, measure: bool) -> BoxFuture<'_, v1::NodeCondition>;
 
-    /// The last warnings and errors of its log, so many at most, oldest first.
+    /// Returns the most recent warnings and errors in the node's log, up to the given number, oldest first.
     fn last_trouble(&self, most: usize) -> Vec<v1::LogLine>;
 
-    /// The disk that the data is on. Blocks.
+    /// Returns the usage of the data disk. Blocks.
     ///
     /// # Errors
-    /// The system's.
+    /// Any I/O error.
     fn disk(&self) -> io::Result<DiskUse>;
 
-    /// The reports of usage that an earlier start has saved; empty: none. Blocks.
+    /// Returns the usage reports saved by an earlier run, or an empty vector if there are none. Blocks.
     ///
     /// # Errors
-    /// The system's.
+    /// Any I/O error.
     fn saved_reports(&self) -> io::Result<Vec<u8>>;
 
-    /// Saves them for the next start, in the place of those. Blocks.
+    /// Saves usage reports for the next run, replacing any saved earlier. Blocks.
     ///
     /// # Errors
-    /// The system's.
+    /// Any I/O error.
     fn save_reports(&self, reports: &[u8]) -> io::Result<()>;
 }

@@ -1,4 +1,5 @@
-//! What a node notes for the view of the whole cluster: of itself, of its region, and what it heard of all regions.
+//! The data that a node collects for the cluster overview: about itself, about its region, and the status reports of
+//! all regions.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +10,17 @@ use tokio::sync::watch;
 
 use meridian_overview::{ArrivalLooks, DiskLooks, Ear, Question, RegionHistory, Stalls};
 
-/// See the module.
+/// The samples and cached region statuses behind the cluster overview.
 #[derive(Debug, Default)]
 pub struct WorldNotes {
     clock: SteadyClock,
-    /// What this node's shards took in.
+    /// Samples of the traffic into this node's shards.
     pub arrivals: Mutex<ArrivalLooks>,
-    /// How full its disk was.
+    /// Samples of this node's disk usage.
     pub disk: Mutex<DiskLooks>,
-    /// The last hour of its region.
+    /// The last hour of this region's history.
     pub history: Mutex<RegionHistory>,
-    /// The transactions that stall its region's readers.
+    /// The transactions that stall this region's readers.
     pub stalls: Mutex<Stalls>,
     ears: Mutex<BTreeMap<RegionId, Ear>>,
     heard: watch::Sender<()>,
@@ -31,25 +32,25 @@ impl WorldNotes {
         self.clock.now()
     }
 
-    /// See [`Ear::ask`].
+    /// Returns the status query to send to `region`, if its [`RegionStatusCache`] needs one.
     pub fn ask(&self, region: RegionId) -> Option<Question> {
         self.ears.lock().entry(region).or_default().ask(self.now())
     }
 
-    /// Takes what a question came to.
+    /// Stores the result of a status query and wakes the waiters.
     pub fn hear(&self, region: RegionId, answer: Result<RegionWord, String>) {
         self.ears.lock().entry(region).or_default().hear(self.now(), answer);
         self.heard.send_replace(());
     }
 
-    /// Waits for an answer that is under way, if one is that is worth it.
+    /// Waits for the response to an in-flight status query, if there is one worth waiting for.
     pub async fn until_heard(&self, region: RegionId) {
         let is_awaited = || self.ears.lock().get(&region).is_some_and(|ear| ear.is_awaited(self.now()));
-        // It cannot fail: the sender lives as long as this.
+        // This cannot fail, because `self` owns the sender.
         let _ = self.heard.subscribe().wait_for(|()| !is_awaited()).await;
     }
 
-    /// See [`Ear::told`].
+    /// Returns the status of `region` from its [`RegionStatusCache`].
     pub fn told(&self, region: RegionId, after_ms: u64) -> (Option<RegionWord>, String) {
         self.ears.lock().entry(region).or_default().told(self.now(), after_ms)
     }

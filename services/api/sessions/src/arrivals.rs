@@ -1,4 +1,4 @@
-//! Connections of another protocol, once it is known what is spoken below it and who is at the other end.
+//! Accepts connections for other protocols and performs their TLS handshakes.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,13 +8,12 @@ use meridian_tls::{CertificateNames, ServerTls};
 
 use meridian_transport::connections::{ClientStream, NewConnection};
 
-/// See the module.
+/// A connection whose transport handshake is complete.
 pub struct Arrival {
-    /// The connection, without TLS. It ends by itself once the certificate does not count any more.
+    /// The decrypted byte stream. It closes when the client's certificate is no longer valid.
     pub stream: ClientStream,
-    /// Where it comes from.
     pub from: SocketAddr,
-    /// Whom the certificate names that the client has shown.
+    /// The identity in the client's certificate, if it presented one.
     pub certificate: Option<String>,
 }
 
@@ -27,8 +26,10 @@ impl Arrival {
     }
 }
 
-/// Each connection that comes in, as its handshake, which is to run beside others. None: it was refused, and `tls` has said why, or there is no place
-/// for it, and it is closed at once: not every protocol has a word for that.
+/// Maps each incoming connection to its handshake future, so that handshakes can run concurrently.
+///
+/// A future yields `None` if `tls` rejected the connection and logged the reason, or if the connection limit is
+/// reached. In that case the connection is closed immediately, because not every protocol has an error for it.
 pub fn arrivals(
     incoming: impl Stream<Item = io::Result<NewConnection>> + Send + 'static,
     tls: ServerTls,
@@ -72,7 +73,7 @@ mod tests {
         let mut third = TcpStream::connect(address).await.unwrap();
         let hears = async { third.read(&mut said).await.unwrap_or(0) };
         tokio::select! {
-            _ = arrivals.next() => panic!("there is no place for it"),
+            _ = arrivals.next() => panic!("the connection limit should have been reached"),
             bytes = hears => assert_eq!(bytes, 0, "it is closed"),
         }
     }

@@ -1,4 +1,5 @@
-//! Lets clients in, and does for each what it may: the calls of the client listener's services, within this process.
+//! Authenticates clients of other protocols and gives them authorized, in-process access to the client listener's
+//! services.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -32,7 +33,7 @@ const LOOKS: &str = "/meridian.v1.StreamService/GetStream";
 const PUBLISHES: &str = "/meridian.v1.EventService/PublishBatches";
 const READS: &str = "/meridian.v1.EventService/Read";
 
-/// Lets guests in. Clones share everything.
+/// Creates sessions by authenticating clients. Clones share their state.
 #[derive(Clone)]
 pub struct Guests {
     groups: GroupManager,
@@ -40,25 +41,25 @@ pub struct Guests {
     shared: Arc<Shared>,
 }
 
-/// State that all guests of a node share.
+/// State shared by all sessions of a node.
 #[derive(Default)]
 pub(super) struct Shared {
-    /// By shard: the latest frame that did not reach its stream's `min_regions` in time.
+    /// For each shard, the latest frame that did not reach its stream's `min_regions` in time.
     pub late_frames: Mutex<HashMap<ShardId, FramePlace>>,
     pub holdings: HoldingsCache,
 }
 
 impl Guests {
-    /// To these services.
+    /// Creates a session factory whose calls go to `routes`.
     pub fn new(groups: &GroupManager, routes: Routes) -> Self {
         let services = groups.gateway().metering().layer(routes);
         Self { groups: groups.clone(), services, shared: Arc::default() }
     }
 
-    /// Lets a client in by an API key, or else by the certificate of its connection, of which the name is given that is in it.
+    /// Authenticates a client by its API key, or else by the name in its TLS certificate.
     ///
     /// # Errors
-    /// UNAUTHENTICATED: what is wrong with that, or that something has to be shown. NOT_READY.
+    /// UNAUTHENTICATED if the credentials are missing or invalid. NOT_READY if the node cannot check them yet.
     pub fn let_in(
         &self,
         from: SocketAddr,
@@ -82,10 +83,10 @@ impl Guests {
         self.guest(from, login)
     }
 
-    /// Lets a client in by a proof of SCRAM, and gives what it is answered.
+    /// Authenticates a client by a SCRAM proof. Also returns the server signature.
     ///
     /// # Errors
-    /// See [`Guests::let_in`].
+    /// See [`ProtocolSessions::authenticate`].
     pub fn let_in_by(&self, from: SocketAddr, proof: &Proof) -> Result<(Guest, Signature), ApiError> {
         let (key, signature) = self.groups.gateway().log_in_by(proof, from)?;
         let asks = self.groups.gateway().config().authentication;
@@ -125,7 +126,7 @@ impl Guests {
     }
 }
 
-/// A client that was let in. Clones are the same one.
+/// The session of an authenticated client. Clones refer to the same session.
 #[derive(Clone)]
 pub struct Guest(pub(super) Arc<Inner>);
 
@@ -142,11 +143,11 @@ pub(super) struct Inner {
     pub reads: Errand,
     /// Locks that keep the order of a stream's batches in a shard.
     pub turns: Mutex<HashMap<(StreamId, ShardId), PublishLock>>,
-    /// How far their shards were when lanes were read last.
+    /// For each lane, the applied seq of its shard when the lane was last read.
     pub read_to: Mutex<HashMap<Lane, Seq>>,
 }
 
-/// What a client does by calls of one path.
+/// A client's authorization context for one RPC path.
 pub(super) struct Errand {
     path: &'static str,
     from: SocketAddr,
@@ -154,26 +155,26 @@ pub(super) struct Errand {
 }
 
 impl Errand {
-    /// The gateway that acts for the client.
+    /// Returns the gateway that acts for the client.
     ///
     /// # Errors
-    /// UNAUTHENTICATED: what it has shown does not count any more.
+    /// UNAUTHENTICATED if the client's credentials are no longer valid.
     pub fn begin(&self) -> Result<&Gateway, ApiError> {
         self.gateway.check_still_known().map(|()| &self.gateway)
     }
 
-    /// The same, whether that counts still or not: for its quotas.
+    /// Returns the gateway without checking the credentials. Used for quota accounting.
     pub fn gateway(&self) -> &Gateway {
         &self.gateway
     }
 
-    /// Counts a refusal, and notes it for the audit stream.
+    /// Records a rejection in the metrics and the audit stream, and returns the error.
     pub fn refused(&self, error: ApiError) -> ApiError {
         self.gateway.for_call(self.path, &HeaderMap::new(), Some(self.from)).refused(&error);
         error
     }
 
-    /// The client's stream of this number, where it may do this with it.
+    /// Returns the stream with this id if the client may make this call on it.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED.
@@ -190,10 +191,10 @@ impl Errand {
 }
 
 impl Guest {
-    /// Makes a call that has one message each way, as over the client listener.
+    /// Makes a unary call, as if it had arrived at the client listener.
     ///
     /// # Errors
-    /// The service's.
+    /// Any error that the service returns.
     pub async fn call<Q, A>(&self, path: &'static str, request: Q) -> Result<A, ApiError>
     where
         Q: Message + 'static,
@@ -214,20 +215,20 @@ impl Guest {
         })
     }
 
-    /// Whether what the client was let in by counts still.
+    /// Checks that the session's credentials are still valid.
     ///
     /// # Errors
-    /// UNAUTHENTICATED: why not.
+    /// UNAUTHENTICATED, with the reason.
     pub fn check_known(&self) -> Result<(), ApiError> {
         self.0.looks.begin().map(drop).map_err(|error| self.0.looks.refused(error))
     }
 
-    /// Who the client is; none: it was not asked.
+    /// Returns the client's principal, or `None` if authentication is disabled.
     pub fn principal(&self) -> Option<&PrincipalName> {
         self.0.looks.gateway.principal()
     }
 
-    /// The streams that the client sees, by name.
+    /// Returns the streams that are visible to the client, sorted by name.
     pub fn streams(&self) -> Vec<Arc<StreamRow>> {
         let Some((gateway, state, tenant)) = self.own_streams() else { return Vec::new() };
         let sees_all = gateway.sees(&Resource::Tenant(tenant.name.clone()));
@@ -235,21 +236,21 @@ impl Guest {
         rows.filter(|row| sees_all || gateway.sees_stream(&tenant.name, &row.name)).cloned().collect()
     }
 
-    /// One of them, if this node knows it.
+    /// Returns the stream with this name, if it is in this node's catalog and visible to the client.
     pub fn known(&self, name: &str) -> Option<Arc<StreamRow>> {
         let (gateway, state, tenant) = self.own_streams()?;
         let row = state.stream_named(tenant.id, &StreamName::new(name).ok()?)?;
         gateway.sees_stream(&tenant.name, &row.name).then(|| row.clone())
     }
 
-    /// The same by its number.
+    /// Like [`Self::visible_stream`], but looks the stream up by id.
     pub fn known_by_id(&self, id: StreamId) -> Option<Arc<StreamRow>> {
         let (gateway, state, tenant) = self.own_streams()?;
         let row = state.stream(id).filter(|row| row.tenant == tenant.id)?;
         gateway.sees_stream(&tenant.name, &row.name).then(|| row.clone())
     }
 
-    /// The tenant whose streams the client has by their names alone.
+    /// Returns the gateway, the catalog and the tenant in which the client's stream names are resolved.
     fn own_streams(&self) -> Option<(&Gateway, Arc<Catalog>, Arc<TenantRow>)> {
         let gateway = self.0.looks.begin().ok()?;
         let state = gateway.catalog().state();
@@ -257,7 +258,7 @@ impl Guest {
         Some((gateway, state, tenant))
     }
 
-    /// One of them. A name that is unknown here is looked up again where that is decided.
+    /// Resolves a stream name. If this node does not know it, the lookup is repeated against the current catalog.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED.
@@ -269,7 +270,7 @@ impl Guest {
         found.await.map_err(|error| self.0.looks.refused(error))
     }
 
-    /// Like [`Guest::stream`], but answers from this node's copy of the catalog alone.
+    /// Like [`ProtocolSession::stream`], but uses only this node's replica of the catalog.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED.
@@ -282,20 +283,20 @@ impl Guest {
         found.map_err(|error| self.0.looks.refused(error))
     }
 
-    /// The tenant whose streams the client has by their names alone.
+    /// Returns the tenant in which the client's stream names are resolved.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT: it may act for several.
+    /// INVALID_ARGUMENT if the client may act for several tenants.
     pub fn tenant(&self) -> Result<TenantName, ApiError> {
         self.0.looks.begin()?.own_tenant()
     }
 
-    /// The node that coordinates all groups of this name; none: an election is under way.
+    /// Returns the node that coordinates all groups with this name, or `None` during an election.
     pub fn coordinator(&self, group: &str) -> Option<NodeId> {
         let gateway = self.0.looks.begin().ok()?;
         let tenant = gateway.own_tenant().ok()?;
         let tenant = gateway.catalog().state().tenant_named(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
-        // The stream does not matter for that.
+        // The stream does not affect which shard stores a group.
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
         match gateway.region().route(self.0.groups.shard_of_group(&id)) {
             Route::Here(_) => Some(gateway.me().node),

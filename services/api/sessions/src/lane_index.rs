@@ -9,8 +9,9 @@ use meridian_wire::{ApiError, v1};
 use crate::guest::Guest;
 
 impl Guest {
-    /// A lower bound for the first batch with a timestamp of at least `time`, or without `time` for the batch with the highest
-    /// timestamp. It is exact unless such a batch was dropped. None: there never was one.
+    /// Returns a lower bound for the offset of the first batch with a timestamp of at least `time`, or without `time`
+    /// of the batch with the highest timestamp. It is exact unless such a batch was deleted. `None` if there never was
+    /// one.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED, NOT_READY, SHARD_UNREACHABLE, DAMAGED.
@@ -19,10 +20,10 @@ impl Guest {
         Ok(self.lane_index(lane, request).await?.at.map(Offset))
     }
 
-    /// The idempotent and transactional producers of a lane, for a guest that may publish to it or read it.
+    /// Returns the idempotent and transactional producers of a lane. Requires permission to publish to it or read it.
     ///
     /// # Errors
-    /// As [`Guest::offset_at`].
+    /// As [`ProtocolSession::offset_at`].
     pub async fn producers(&self, lane: Lane) -> Result<Vec<v1::LaneProducer>, ApiError> {
         if !self.may_publish(lane.stream) {
             self.0.reads.stream(lane.stream).map_err(|error| self.0.reads.refused(error))?;

@@ -1,7 +1,8 @@
-//! Clients that speak another protocol than this crate's, as Kafka's do. Who speaks it with them is another crate.
+//! The gateway's interface for clients of other protocols, such as Kafka. The protocols themselves are implemented in
+//! other crates.
 //!
-//! Flows in: connections of another listener, what their clients show, and what these want of streams and of the services. Flows out: the same answers
-//! as at the client listener, through the same door, and within the same budgets. Must never do for a client what its grants do not let it.
+//! These clients pass the same authentication, authorization and memory budgets as native clients, and get the same
+//! results.
 
 pub mod arrivals;
 pub mod guest;

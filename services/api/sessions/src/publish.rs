@@ -1,4 +1,4 @@
-//! Publishes a guest's batches, each in its turn.
+//! Publishes a protocol session's batches in order.
 
 use std::time::Duration;
 
@@ -14,14 +14,17 @@ use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::call_limits::BATCH_OVERHEAD;
 
 impl Guest {
-    /// Publishes a RecordBatch v2, and waits until it is stored as the stream wants it: no longer than `within`. Gives the offset of its first
-    /// event, also where it was there already. Batches of one partition go in the order in which the futures were polled first.
+    /// Publishes a RecordBatch v2 and waits up to `timeout` until it is as durable as the stream requires. Returns the
+    /// offset of its first event, also for a duplicate. Batches of one partition are appended in the order in which
+    /// their futures were first polled.
     ///
-    /// Rate quotas are enforced before the request is read, by [`Guest::until_turn`]. Refusing a batch here would let the next one overtake it.
+    /// Rate quotas are enforced before the request is read, by [`ProtocolSession::wait_for_quota`]. Rejecting a batch
+    /// here would let the next one overtake it.
     ///
     /// # Errors
-    /// Why it is refused, or that it is not known in time what became of it. With `require_regions`, DURABILITY_UNAVAILABLE if the stream's
-    /// `min_regions` is not met in time; the error has the detail `offset` if the batch was stored in this region.
+    /// The batch was rejected, or its outcome is unknown at the timeout. With `require_regions`, DURABILITY_UNAVAILABLE
+    /// if the stream's `min_regions` is not met in time; the error has the detail `offset` if the batch was stored in
+    /// this region.
     pub async fn publish(
         &self,
         stream: StreamId,
@@ -49,7 +52,7 @@ impl Guest {
             (gateway.host().home_shard_id(stream, partition), gateway.regions_wanted(None, &row)?);
         let require_regions = require_regions && regions > 1;
         let turns = self.0.turns.lock().entry((stream, shard)).or_default().clone();
-        // Nothing is awaited before: who waits here is let go on in the order in which they came.
+        // This is the first await and the lock is fair, so batches proceed in arrival order.
         let turn = turns.lock().await;
         let late_frames = &self.0.shared.late_frames;
         // Frames are mirrored in order. Appending behind one that is stuck would only store another copy with each retry.
@@ -62,7 +65,7 @@ impl Guest {
         }
         let room = batch.len() as u64 + BATCH_OVERHEAD;
         let message = gateway.budgets().requests.acquire_soon(room, "requests").await?;
-        // It may stay in memory for readers, and is a part of a larger request.
+        // Copy the batch: it may stay cached for readers, and would keep the larger request buffer alive.
         let batch = Bytes::copy_from_slice(&batch);
         let awaited = Awaited { regions, deadline };
         let memory = BatchMemory::new(message, BytePermit::default());

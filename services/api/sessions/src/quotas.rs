@@ -1,4 +1,5 @@
-//! A guest under its quotas. Its protocol has no flow control: whoever speaks it asks here how long to read nothing of its connection.
+//! Applies quotas to a protocol session. Its protocol has no flow control, so the protocol server throttles by pausing
+//! reads on the connection.
 
 use std::time::Duration;
 
@@ -11,15 +12,15 @@ use meridian_gateway::gateway::quota_table::limit::{FETCHING, Limit, PUBLISHING}
 use meridian_gateway::quotas::counting::count_read;
 use meridian_gateway::quotas::holding::HELD_AT_MOST;
 
-/// How long a guest that is far over a quota, or has one connection too many, waits before the next check.
+/// Delay before the next check for a session that is far over a rate quota or over the connection quota.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Which way a guest's events go.
+/// The direction of a session's event traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic {
-    /// It publishes.
+    /// The client publishes.
     In,
-    /// It reads.
+    /// The client reads.
     Out,
 }
 
@@ -33,7 +34,7 @@ impl Traffic {
 }
 
 impl Guest {
-    /// Its tenant; none: nobody has a quota, or it has no tenant.
+    /// Returns the session's tenant. `None` if no quotas are configured or the session has no tenant.
     fn limited_in(&self) -> Option<TenantId> {
         let gateway = self.0.looks.gateway();
         if gateway.quota_table().is_empty() {
@@ -46,13 +47,14 @@ impl Guest {
         self.limited_in().map(|tenant| self.0.looks.gateway().payer(tenant))
     }
 
-    /// For how long it is to send no such request.
+    /// Returns how long the client should pause requests in this direction.
     pub fn throttle(&self, traffic: Traffic) -> Duration {
         self.payer().map_or(Duration::ZERO, |payer| payer.wait(traffic.rates()).min(HELD_AT_MOST))
     }
 
-    /// Waits until its next such request may be read. A publisher waits for as long as it takes: its requests are pipelined, so refusing
-    /// one would reorder its events. A reader that is far over its quota gets empty answers, which keeps its connection usable.
+    /// Waits until the next request in this direction may be read. A publisher waits indefinitely: its requests are
+    /// pipelined, so rejecting one would reorder its events. A reader that is far over its quota gets empty responses,
+    /// which keeps its connection usable.
     pub async fn until_turn(&self, traffic: Traffic) {
         let gateway = self.0.looks.gateway();
         let patience = if traffic == Traffic::In { Duration::MAX } else { HELD_AT_MOST };
@@ -65,12 +67,12 @@ impl Guest {
         }
     }
 
-    /// How many bytes of events it may be given in a second; none: any number.
+    /// Returns the egress quota in bytes per second, or `None` if unlimited.
     pub fn egress_limit(&self) -> Option<u64> {
         self.payer()?.limit(Limit::Egress)
     }
 
-    /// An answer gives it so many bytes of what [`Guest::read`] has read of a stream.
+    /// Records that a response carried `bytes` of the data that [`ProtocolSession::read`] returned for a stream.
     pub fn count_answered(&self, stream: StreamId, bytes: u64) {
         let gateway = self.0.reads.gateway();
         if let Some(row) = gateway.catalog().state().stream(stream) {

@@ -1,4 +1,4 @@
-//! Reads lanes for a guest, and tells it when they have grown.
+//! Reads lanes for a protocol session, and waits for new events in them.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,71 +34,70 @@ use meridian_reads::own_replicas::blocking;
 use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
 
-/// Read of a lane at once.
+/// Maximum size of one read of a lane.
 const AT_ONCE: usize = 4 << 20;
-/// How often it is worth looking whether lanes have grown that this node has no replica of.
+/// Poll interval for lanes of which this node has no replica.
 const LOOK_ELSEWHERE: Duration = Duration::from_millis(100);
-/// Lanes of which it is remembered how far they were read.
+/// Maximum number of lanes whose last read position a session tracks.
 const REMEMBERED: usize = 4096;
-/// Lanes in which a time is looked for at once.
+/// Maximum number of lanes in which a timestamp is looked up concurrently.
 const TIMES: usize = 16;
-/// For how long readers are told that a skipped transaction was committed, in milliseconds.
+/// How long readers are notified that a skipped transaction was committed.
 const COMMIT_REPORTED_FOR_MS: u64 = 60 * 60 * 1000;
 
-/// A part of a lane that is to be read.
+/// A request to read from one lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LanePart {
-    /// Which lane.
     pub lane: Lane,
-    /// The first offset.
+    /// The first offset to read.
     pub from: Offset,
-    /// About so many bytes; the first batch comes also if it is larger. 0: no batch, only where the lane begins and ends.
+    /// Approximate size limit. The first batch is returned even if it is larger. With 0, only the lane's bounds are
+    /// returned.
     pub bytes: usize,
-    /// No batch from where a transaction is open.
+    /// Whether to stop before the first open transaction.
     pub only_stable: bool,
 }
 
-/// What there is of it.
+/// The result of reading one lane.
 pub struct GivenLane {
-    /// Stored batches. The first one may begin before what was asked for.
+    /// Stored batches. The first one may start before the requested offset.
     pub batches: Vec<Bytes>,
-    /// The first offset that is kept. If it is after the requested one, no reachable region has the offsets in between.
+    /// The first retained offset. If it is after the requested one, no reachable region has the offsets in between.
     pub start: Offset,
-    /// The one behind the last.
+    /// The offset after the last event.
     pub end: Offset,
-    /// Where the oldest open transaction begins, or the end.
+    /// The first offset of the oldest open transaction, or `end` if there is none.
     pub stable: Offset,
-    /// Where those of the batches begin whose transactions were not committed.
+    /// Base offsets of the batches whose transactions were not committed.
     pub aborted: Vec<Offset>,
     /// Stalled and skipped transactions that concern a read with `only_stable`, each with an offset that identifies it.
     pub transactions: Vec<(State, Offset)>,
-    /// The node's memory for that, until it is dropped.
+    /// Reserves the memory of `batches` in the node's budget until it is dropped.
     pub held: Box<dyn Any + Send + Sync>,
 }
 
-/// What this region has of a lane.
+/// The range of a lane that this region stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaneExtent {
-    /// Which.
     pub lane: Lane,
-    /// The first offset that is kept.
+    /// The first retained offset.
     pub start: Offset,
-    /// The one behind the last.
+    /// The offset after the last event.
     pub end: Offset,
-    /// Where the oldest open transaction begins, or the end.
+    /// The first offset of the oldest open transaction, or `end` if there is none.
     pub stable: Offset,
-    /// The first offset from the time on that was asked for; none: nothing is as late as that.
+    /// The first offset at or after the requested time, or `None` if there is no such event.
     pub at: Option<Offset>,
-    /// Bytes of the batches that this region keeps.
+    /// Size of the batches that this region retains.
     pub bytes: u64,
 }
 
-/// Where a lane begins, up to where it is stable, and where it ends.
+/// A lane's start, stable and end offsets.
 type Ends = Result<(Offset, Offset, Offset), ApiError>;
 
 impl Guest {
-    /// Reads on in lanes, each for itself, and at once: where there is nothing new there are no batches, nor where the node lacks the memory for more,
-    /// or the guest is far over a quota.
+    /// Reads lanes without waiting, with one result per lane. A result has no batches if there are no new events, the
+    /// node lacks memory, or the session is far over a quota.
     pub async fn read(&self, parts: &[LanePart]) -> Vec<Result<GivenLane, ApiError>> {
         let mut given = Vec::with_capacity(parts.len());
         let mut holds_some = false;
@@ -113,7 +112,7 @@ impl Guest {
         given
     }
 
-    /// Where each lane begins and ends, if the guest may read it.
+    /// Returns the bounds of each lane, or an error if the session may not read it.
     async fn ends_of(&self, parts: &[LanePart]) -> Vec<Ends> {
         let gateway = match self.0.reads.begin() {
             Ok(gateway) => gateway,
@@ -150,11 +149,11 @@ impl Guest {
         parts.iter().map(of).collect()
     }
 
-    /// Notes how far the shards of lanes are that are about to be read.
+    /// Records the applied seq of the shard of each lane that is about to be read.
     fn remember(&self, gateway: &Gateway, lanes: &[Lane]) {
         let mut read_to = self.0.read_to.lock();
         if read_to.len() > REMEMBERED {
-            // Who waits for one of the others is told at once, and finds nothing.
+            // A wait on an evicted lane returns immediately and finds no events, which is harmless.
             read_to.clear();
         }
         let applied =
@@ -220,7 +219,7 @@ impl Guest {
             // Kafka clients would take a jump in the offsets for compaction, and report nothing.
             return Ok(nothing(first.base));
         }
-        // What has come since, or is read at another node, may say otherwise.
+        // The batches may be newer than the bounds, or come from another node, so adjust the bounds.
         let first_open = batches.iter().find(|batch| batch.fate == Fate::Open).map(|batch| batch.base);
         if stable == end {
             stable = batches.last().map_or(end, LaneBatch::next).max(end);
@@ -241,7 +240,7 @@ impl Guest {
         Ok(GivenLane { batches, start, end, stable, aborted, transactions, held: Box::new(room) })
     }
 
-    /// Resolves once one of these lanes has more than it had when it was read last, or might have.
+    /// Resolves once one of these lanes has events beyond its last read. May resolve spuriously.
     pub async fn until_grown(&self, lanes: &[Lane]) {
         let Ok(gateway) = self.0.reads.begin() else { return };
         let wanted: BTreeSet<Lane> = lanes.iter().copied().collect();
@@ -310,12 +309,13 @@ async fn until_any_of(mut watch: GrowthWatch, wanted: &BTreeSet<Lane>) {
     }
 }
 
-/// Whether readers of a lane are served by this node's own replica.
+/// Returns whether this node's replica serves readers of a lane.
 fn serves_lane(gateway: &Gateway, lane: Lane) -> bool {
     gateway.reads().shard_of(lane).is_some_and(|shard| gateway.region().serves(shard))
 }
 
-/// What a reader of committed events is told with these batches. `is_blocked`: it has reached an open transaction.
+/// Returns the transaction notices that a read-committed reader gets with these batches. `is_blocked` is true if it has
+/// reached an open transaction.
 fn transactions_to_report(
     gateway: &Gateway,
     lane: Lane,
@@ -353,7 +353,8 @@ fn is_stalled(gateway: &Gateway, lane: Lane) -> bool {
     }
 }
 
-/// Where a lane begins for readers: what was trimmed is gone at once, though its place is freed later.
+/// Returns a lane's start offset for readers. Trimmed events disappear immediately, although their space is freed
+/// later.
 fn first_kept(gateway: &Gateway, lane: Lane, start: Offset, end: Offset) -> Offset {
     start.max(gateway.reads().first_untrimmed(lane).min(end))
 }
@@ -365,12 +366,12 @@ fn lane_unreachable(gateway: &Gateway, lane: Lane) -> ApiError {
         .map_or_else(|| gateway.not_ready(), |shard| gateway.reads().shard_unreachable(shard))
 }
 
-/// Where lanes begin and end in this node's replicas.
+/// Returns the bounds of lanes in this node's replicas.
 async fn ends_here(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, Ends> {
     let (reader, asked) = (gateway.host().reader(), lanes.clone());
     let read = blocking(move || {
         let ends = |lane: Lane| {
-            // Nothing was ever written to one that is not there.
+            // A lane that is not in the index has never been written to.
             let Some(state) = reader.lane(lane)? else { return Ok((lane, Ok(Default::default()))) };
             Ok((lane, Ok((state.start, reader.stable(lane, &state)?, state.end))))
         };
@@ -379,7 +380,7 @@ async fn ends_here(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, Ends> 
     read.await.unwrap_or_else(|error| lanes.into_iter().map(|lane| (lane, Err(error.clone()))).collect())
 }
 
-/// The same at other nodes. Those that nobody in reach serves are not in it.
+/// Returns the bounds of lanes on other nodes. Lanes that no reachable node serves are omitted.
 async fn ends_elsewhere(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, Ends> {
     let mut by_stream: BTreeMap<StreamId, Vec<Lane>> = BTreeMap::new();
     lanes.into_iter().for_each(|lane| by_stream.entry(lane.stream).or_default().push(lane));
@@ -424,7 +425,7 @@ async fn extents_now(
     let mut gathered = gateway.reads().extents_in_reach(row.id, others, since, Duration::ZERO).await?;
     gathered.parts.push(confirmed);
     let known = by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
-    // Events that this region should have, but has not, are not to be skipped by starting after them.
+    // A reader must not skip events that are missing from this region by starting after them.
     let is_affected = |(lane, extent): &(Lane, Extent), missed: &Gap| {
         missed.lane == *lane && (since.is_some() || missed.first < extent.start)
     };
@@ -446,7 +447,7 @@ async fn extents_now(
     exact.buffered(TIMES).collect::<Vec<_>>().await.into_iter().collect()
 }
 
-/// The first event at a time or later, in a lane whose batch at `at` is the first to have one.
+/// Returns the offset of the first event at or after `since`. The batch at `at` is the first that contains one.
 async fn first_from(gateway: &Gateway, lane: Lane, at: Offset, since: Timestamp) -> Result<Offset, ApiError> {
     let read = || read_anywhere(gateway.reads(), lane, at, 1);
     let (batches, _, _room) = read_with_room(&gateway.budgets().delivery, 1, read).await?;
@@ -465,7 +466,7 @@ async fn first_from(gateway: &Gateway, lane: Lane, at: Offset, since: Timestamp)
     tokio::task::spawn_blocking(find).await.map_err(|_| gateway.not_ready())?
 }
 
-/// The extents of lanes. One that is not named is empty, unless its shard was not asked.
+/// Returns the extent of each lane. A lane without one is empty, or omitted if its shard did not respond.
 fn by_lane(
     gathered: Gathered<Vec<Extent>>,
     shard_of: impl Fn(Lane) -> Option<ShardId>,

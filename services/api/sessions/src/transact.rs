@@ -1,4 +1,5 @@
-//! Passes on what a guest wants of its transactions, if it may: it is to publish to their lanes, and consume as their groups.
+//! Authorizes and forwards a protocol session's transaction requests. The client must be allowed to publish to the
+//! transaction's lanes and to consume as its groups.
 
 use meridian_access::Resource;
 use meridian_coordination::transactions::ID_BYTES;
@@ -10,10 +11,11 @@ use v1::transaction_request::{Add, Ask};
 use super::guest::Guest;
 
 impl Guest {
-    /// Asks the coordinator of the guest's tenant's transactions. Who asks is filled in here.
+    /// Sends a request to the transaction coordinator of the session's tenant, filling in the principal.
     ///
     /// # Errors
-    /// PERMISSION_DENIED, STREAM_NOT_FOUND, INVALID_ARGUMENT; CATALOG_REFUSED: a node is too old; or the coordinator does not answer now.
+    /// PERMISSION_DENIED, STREAM_NOT_FOUND, INVALID_ARGUMENT, or CATALOG_REFUSED if a node is too old. Also fails if
+    /// the coordinator is unavailable.
     pub async fn transact(
         &self,
         request: v1::TransactionRequest,
@@ -59,7 +61,7 @@ impl Guest {
         groups.ask_transactions(tenant, v1::TransactionRequest { principal, is_privileged, ..request }).await
     }
 
-    /// Whether the guest may publish to a stream.
+    /// Returns whether the client may publish to a stream.
     pub fn may_publish(&self, stream: StreamId) -> bool {
         self.0.publishes.begin().and_then(|_| self.0.publishes.stream(stream)).is_ok()
     }
@@ -81,7 +83,7 @@ impl Guest {
     }
 }
 
-/// Whether it is no producer that asks.
+/// Returns whether the request only queries transactions, as opposed to coming from a producer.
 fn only_looks(request: &v1::TransactionRequest) -> bool {
     matches!(request.ask, Some(Ask::MovingGroup(_) | Ask::List(_)))
 }

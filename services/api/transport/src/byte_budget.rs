@@ -1,4 +1,4 @@
-//! A semaphore of bytes: bounds what the node holds for its clients.
+//! A byte-counting semaphore that bounds the memory a node uses for its clients.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,46 +6,45 @@ use std::time::Duration;
 use meridian_wire::{ApiError, Reason};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// How long a request waits for bytes before it is refused.
+/// How long a request waits for bytes before it is rejected.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// What a refused client is told to wait.
+/// The retry delay suggested to a rejected client.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(250);
 
-/// So many bytes. Waiters are served in order of arrival, so that large requests are not starved by small ones.
+/// A fixed number of bytes to acquire permits from. Waiters are served in FIFO order, so that small requests cannot
+/// starve large ones.
 #[derive(Debug)]
 pub struct ByteBudget {
     capacity: u64,
     room: Arc<Semaphore>,
-    /// Of a part of a budget: how large it is, and what is left of it.
+    /// For a sub-budget, its limit and the semaphore that enforces it.
     part: Option<(u32, Arc<Semaphore>)>,
 }
 
 impl ByteBudget {
-    /// A budget of `capacity` bytes.
     pub fn new(capacity: u64) -> Arc<Self> {
         let permits = usize::try_from(capacity).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
         Arc::new(Self { capacity: permits as u64, room: Arc::new(Semaphore::new(permits)), part: None })
     }
 
-    /// The same budget for some who together hold no more than `bytes` of it, or one permit that is larger. They wait for each other first,
-    /// and stand in nobody else's way meanwhile.
+    /// Returns a view of this budget whose users together hold at most `bytes`, or one larger permit. They queue among
+    /// themselves first, so they do not block other users while waiting.
     pub fn part(&self, bytes: u64) -> Arc<Self> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
         let part = Some((bytes, Arc::new(Semaphore::new(bytes as usize))));
         Arc::new(Self { capacity: self.capacity, room: self.room.clone(), part })
     }
 
-    /// How many bytes there are in all.
     pub fn capacity(&self) -> u64 {
         self.capacity
     }
 
-    /// How many are taken now, those that are set aside for the first waiter among them.
+    /// Returns the bytes in use, including those reserved for the first waiter.
     pub fn taken(&self) -> u64 {
         self.capacity - self.room.available_permits() as u64
     }
 
-    /// Takes bytes; none: too few are free.
+    /// Acquires `bytes` without waiting. Returns `None` if too few are free.
     pub fn take(&self, bytes: u64) -> Option<BytePermit> {
         let bytes = u32::try_from(bytes).ok()?;
         let part = match &self.part {
@@ -55,7 +54,7 @@ impl ByteBudget {
         self.room.clone().try_acquire_many_owned(bytes).ok().map(|permit| BytePermit(Some(permit), part))
     }
 
-    /// Waits for bytes; none: that is more than the capacity. Cancel safe.
+    /// Waits for `bytes`. Returns `None` if that exceeds the capacity. Cancel safe.
     pub async fn acquire(&self, bytes: u64) -> Option<BytePermit> {
         let permits = u32::try_from(bytes).ok().filter(|_| bytes <= self.capacity)?;
         let part = match &self.part {
@@ -65,10 +64,10 @@ impl ByteBudget {
         self.room.clone().acquire_many_owned(permits).await.ok().map(|permit| BytePermit(Some(permit), part))
     }
 
-    /// The same for a request, which does not wait for long; `what` it needs them for.
+    /// Waits up to `ACQUIRE_TIMEOUT` for `bytes`. `purpose` is used in the error message.
     ///
     /// # Errors
-    /// OVERLOADED.
+    /// OVERLOADED if the bytes are not available in time.
     pub async fn acquire_soon(&self, bytes: u64, what: &str) -> Result<BytePermit, ApiError> {
         let taken = tokio::time::timeout(PATIENCE, self.acquire(bytes)).await;
         taken.ok().flatten().ok_or_else(|| {
@@ -80,12 +79,11 @@ impl ByteBudget {
     }
 }
 
-/// Bytes of a budget, and of the part of it that they were taken through. They are given back on drop.
+/// Bytes acquired from a budget and, if applicable, a sub-budget. They are released on drop.
 #[derive(Debug, Default)]
 pub struct BytePermit(Option<OwnedSemaphorePermit>, Option<OwnedSemaphorePermit>);
 
 impl BytePermit {
-    /// How many.
     pub fn bytes(&self) -> u64 {
         self.0.as_ref().map_or(0, |permit| permit.num_permits() as u64)
     }
@@ -96,7 +94,7 @@ impl BytePermit {
             let Some(more) = more else { continue };
             match own {
                 Some(permit) if Arc::ptr_eq(permit.semaphore(), more.semaphore()) => permit.merge(more),
-                // None, or of a part that its holder has left.
+                // There is no permit yet, or it belongs to a sub-budget that is no longer used.
                 other => *other = Some(more),
             }
         }

@@ -1,39 +1,39 @@
-//! How large a call's messages may be, by its path, and how much of the byte budget they take.
+//! Message size limits and byte budget costs for each kind of call.
 
 use meridian_metadata::catalog::CARD_BYTES;
 use meridian_types::limits::{BATCH_BYTES, CURSOR_LANES};
 use meridian_wire::{ApiError, Reason};
 
-/// The largest batch, and the message around it.
+/// Fits the largest batch plus its enclosing message.
 pub const MESSAGE_BYTES: usize = BATCH_BYTES + 64 * 1024;
-/// What a batch takes in the queues of its shard and of the writer besides its bytes.
+/// Memory that a batch uses in the shard and writer queues, in addition to its own bytes.
 pub const BATCH_OVERHEAD: u64 = 2048;
-/// A Publish reserves for so many batches; the rest is returned once it is decoded.
+/// A `Publish` reserves overhead for this many batches. The excess is released after decoding.
 pub const PUBLISH_BATCHES: u64 = 32;
-/// The largest cursor, at 16 bytes a lane, and the message around it.
+/// Fits the largest cursor, at 16 bytes per lane, plus its enclosing message.
 const SUBSCRIBE_BYTES: usize = 16 * CURSOR_LANES + 64 * 1024;
-/// A range of each of the most lanes, at 48 bytes, and the message around it.
+/// Fits a 48-byte range for the maximum number of lanes, plus the enclosing message.
 const DIGEST_LANES_BYTES: usize = 48 * CURSOR_LANES + 64 * 1024;
-/// An organisation with all the tenants and labels that it may have, and what protobuf puts around each.
+/// Fits an organisation with the maximum number of tenants and labels, including protobuf overhead.
 const ORGANISATION_BYTES: usize = 2 * 1024 * 1024;
-/// Twice the longest rate card, so that who sends one that is somewhat too long is told that of the card.
+/// Twice the largest rate card, so that a slightly oversized card gets the specific rate card error.
 const RATE_CARD_BYTES: usize = 2 * CARD_BYTES;
-/// The largest are a stream's settings with all labels: some 20 KiB.
+/// Limit for all other messages. The largest is a stream's settings with all labels, about 20 KiB.
 const SMALL_BYTES: usize = 32 * 1024;
-/// Up to this size messages of calls that publish nothing need no permit: the bound for each request covers them, and
-/// credit and health checks do not queue behind a flood of publishes.
+/// Non-publish messages up to this size need no permit. The fixed allowance per request covers them, so credit and
+/// health checks do not queue behind a flood of publishes.
 const FREE_BYTES: u64 = 64 * 1024;
 
-/// A kind of call.
+/// Classifies a call by the number and size of its request messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
     /// One message of events.
     Publish,
-    /// Messages with a batch each.
+    /// A stream of messages with one batch each.
     PublishBatches,
-    /// A start, then credit.
+    /// A start message followed by credit messages.
     Subscribe,
-    /// A start alone.
+    /// A single start message.
     Read,
     /// One message with a cursor.
     Cursor,
@@ -43,14 +43,13 @@ pub enum Call {
     Organisation,
     /// One message with a rate card.
     RateCard,
-    /// Small messages of another service.
+    /// A stream of small messages, as used by server reflection.
     SmallMessages,
     /// One small message.
     SmallMessage,
 }
 
 impl Call {
-    /// The call of a request's path.
     pub fn of(path: &str) -> Self {
         match path {
             "/meridian.v1.EventService/Publish" => Self::Publish,
@@ -66,7 +65,7 @@ impl Call {
             | "/meridian.v1.BackupService/RestoreQueue"
             | "/meridian.v1.QueueService/PutQueue"
             | "/meridian.v1.QueueService/Receive"
-            // What became of a thousand events, each with a reason.
+            // `Settle` carries the outcomes of a thousand events, each with a reason.
             | "/meridian.v1.QueueService/Settle" => Self::Cursor,
             "/meridian.v1.ClusterService/DigestLanes" => Self::DigestLanes,
             "/meridian.v1.BillingService/PutOrganisation" => Self::Organisation,
@@ -82,15 +81,15 @@ impl Call {
         !matches!(self, Self::PublishBatches | Self::Subscribe | Self::SmallMessages)
     }
 
-    /// Whether its messages bypass tonic.
+    /// Returns whether the call's request messages bypass tonic.
     pub fn is_received(self) -> bool {
         matches!(self, Self::Publish | Self::PublishBatches | Self::Subscribe)
     }
 
-    /// The permit that a message of so many bytes needs.
+    /// Returns the size of the permit needed for a message of `bytes`.
     ///
     /// # Errors
-    /// It is larger than any such message.
+    /// Fails if the message exceeds this call's size limit.
     pub fn room(self, bytes: u64) -> Result<u64, ApiError> {
         let limit = match self {
             Self::Publish | Self::PublishBatches => MESSAGE_BYTES,

@@ -1,5 +1,5 @@
-//! Accepts clients' TCP connections, up to a limit, and tells those beyond it why they are refused. What is spoken on each, TLS or
-//! plain text, is found out beside the others.
+//! Accepts client TCP connections up to a limit, and rejects further ones with an explanation. TLS or plaintext is
+//! detected per connection without blocking the others.
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,76 +22,76 @@ use tokio::time::Sleep;
 use crate::metrics::Metrics;
 use crate::receive_buffer::ReceiveBuffers;
 
-/// How long a listener waits when the system refuses it a connection.
+/// Delay after `accept` fails.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
-/// A new connection that sends nothing for so long is closed: its place is needed. Later HTTP/2 pings find dead
+/// A new connection that sends nothing for this long is closed to free its slot. After that, HTTP/2 pings detect dead
 /// clients.
 const SPEAK_WITHIN: Duration = Duration::from_secs(10);
-/// HTTP/2's receive queue is emptied into our own buffers after so many bytes.
+/// HTTP/2's receive queue is drained into the request buffers after this many bytes.
 const TAKE_OUT_AFTER: usize = 8 * 1024;
-/// How long a connection beyond the limit stays open, so that its client can read the refusal.
+/// How long a connection over the limit stays open, so that its client can read the error.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
-/// How many such connections there are at once; one more is closed at once.
+/// Maximum rejected connections open at once. Further ones are closed immediately.
 pub const REFUSED_AT_ONCE: usize = 32;
-/// How long a connection that the node closes goes on being read. A client that still sends would be reset otherwise, and lose the last
-/// responses with it.
+/// How long to keep reading after the node closes a connection. Otherwise a client that is still sending would get a
+/// TCP reset and lose the last responses.
 const LINGER: Duration = Duration::from_millis(500);
 
-/// A connection, in the extensions of its requests.
+/// A handle to a client connection, stored in the extensions of its requests.
 #[derive(Clone, Debug, Default)]
 pub struct Connection(Arc<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Bytes were received since the last check.
+    /// Whether bytes were received since the last check.
     came: AtomicBool,
-    /// Bytes were sent since the last check.
+    /// Whether bytes were sent since the last check.
     went: AtomicBool,
     receive_buffers: ReceiveBuffers,
-    /// The limit that it exceeds: its requests are refused, and it is closed.
+    /// The connection limit, if this connection exceeds it. Its requests are then rejected and it is closed.
     refused_at: Option<usize>,
     remote: Option<SocketAddr>,
     is_encrypted: bool,
     first_byte: OnceLock<u8>,
     certificate: Option<PeerCertificate>,
-    /// Streams that are still open on it are to end.
+    /// Whether the connection has reached its maximum age, so that its open streams must end.
     is_too_old: AtomicBool,
-    /// Its places among the connections of those that have quotas.
+    /// The slots that this connection holds in connection quotas.
     seats: Mutex<Vec<Seat>>,
 }
 
 impl Connection {
-    /// One of another server than this module's own.
+    /// Creates a handle for a connection accepted by a different server.
     pub fn from_address(remote: SocketAddr) -> Self {
         Self(Arc::new(State { remote: Some(remote), ..State::default() }))
     }
 
-    /// Whether it is encrypted, and so gets too old one day.
+    /// Returns whether the connection uses TLS. Only such connections have a maximum age.
     pub fn is_encrypted(&self) -> bool {
         self.0.is_encrypted
     }
 
-    /// The certificate that the client has shown. While the connection lives it is valid.
+    /// Returns the client's certificate, which is valid for the lifetime of the connection.
     pub fn certificate(&self) -> Option<&PeerCertificate> {
         self.0.certificate.as_ref()
     }
 
-    /// What the client has begun with, behind TLS.
+    /// Returns the first byte that the client sent, after TLS decryption.
     pub(crate) fn first_byte(&self) -> Option<u8> {
         self.0.first_byte.get().copied()
     }
 
-    /// Has it hold one of these places. False: there is none for it, or none any more.
+    /// Acquires or confirms a slot in a connection quota. Returns `false` if the quota has no slot for this connection.
     pub fn seat(&self, places: &Arc<Places>) -> bool {
         places.seat(&mut self.0.seats.lock())
     }
 
-    /// Has streams that are open on it end.
+    /// Signals the connection's open streams to end because of its age.
     pub(crate) fn end_streams(&self) {
         self.0.is_too_old.store(true, Ordering::Relaxed);
     }
 
-    /// What a stream on it is to end with by now.
+    /// Returns the error that open streams must end with, once the connection is too old.
     pub fn end(&self) -> Option<ApiError> {
         let is_too_old = self.0.is_too_old.load(Ordering::Relaxed);
         is_too_old.then(|| {
@@ -111,7 +111,6 @@ impl Connection {
         }
     }
 
-    /// The address at its other end.
     pub fn remote_address(&self) -> Option<SocketAddr> {
         self.0.remote
     }
@@ -121,7 +120,7 @@ impl Connection {
         &self.0.receive_buffers
     }
 
-    /// What a call on it is refused with.
+    /// Returns the error for every call on this connection, if it is over the limit.
     pub(crate) fn refusal(&self) -> Option<ApiError> {
         let limit = self.0.refused_at?;
         let message = format!(
@@ -133,8 +132,8 @@ impl Connection {
     }
 }
 
-/// What comes in at a listener, named for the log. When the system has none left to give, files for instance, it is asked
-/// again a little later.
+/// Yields a listener's connections, retrying after errors such as running out of file descriptors. `name` identifies
+/// the listener in logs.
 pub fn accepted(
     listener: TcpListener,
     name: &'static str,
@@ -143,7 +142,7 @@ pub fn accepted(
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    // Messages are small, and nobody waits for more of them.
+                    // Messages are small and should not wait for Nagle's algorithm.
                     let _ = stream.set_nodelay(true);
                     return Some((Ok(stream), listener));
                 }
@@ -156,7 +155,7 @@ pub fn accepted(
     })
 }
 
-/// The places for clients' connections. Clones share them, as the listeners of a node do.
+/// Limits the number of client connections. Clones share the limit, so it covers all listeners of a node.
 #[derive(Clone, Debug)]
 pub struct ConnectionPlaces {
     limit: usize,
@@ -164,14 +163,13 @@ pub struct ConnectionPlaces {
 }
 
 impl ConnectionPlaces {
-    /// So many.
     pub fn new(limit: usize) -> Self {
         Self { limit, free: Arc::new(Semaphore::new(limit)) }
     }
 }
 
-/// Accepts connections at a listener, named for the log, as long as there are places. What comes beyond is told so, for a moment, and its client
-/// tries another node or later.
+/// Accepts connections while slots are free. Excess connections stay open briefly to receive an error, so that their
+/// clients retry later or on another node. `name` identifies the listener in logs.
 pub fn accept(
     listener: TcpListener,
     name: &'static str,
@@ -204,11 +202,11 @@ pub fn accept(
     })
 }
 
-/// Whether the limit is reached. It is logged once, not for each connection.
+/// Tracks whether the connection limit is reached, so that it is logged once instead of per connection.
 #[derive(Debug)]
 struct Congestion {
     limit: usize,
-    /// How many were refused since the limit was reached; none: it is not.
+    /// Connections rejected since the limit was reached. `None` while below the limit.
     refused: Option<u64>,
 }
 
@@ -217,20 +215,20 @@ impl Congestion {
         Self { limit, refused: None }
     }
 
-    /// Counts a refusal. True: it is the first since the limit was reached.
+    /// Counts a rejection. Returns `true` for the first one since the limit was reached.
     fn refused(&mut self) -> bool {
         *self.refused.get_or_insert(0) += 1;
         self.refused == Some(1)
     }
 
-    /// A connection was accepted while so many places were free. Gives how many were refused, once the congestion is
-    /// over: not while clients only take each other's places.
+    /// Records a connection accepted with `free` slots available. Returns the number of rejections once over a tenth of
+    /// the slots is free, so that churn at the limit does not end the congestion.
     fn admitted(&mut self, free: usize) -> Option<u64> {
         if free > self.limit / 10 { self.refused.take() } else { None }
     }
 }
 
-/// A client's TCP connection that has a place, before a word was said on it.
+/// An accepted TCP connection on which nothing has been read yet.
 #[derive(Debug)]
 pub struct NewConnection {
     stream: TcpStream,
@@ -239,12 +237,13 @@ pub struct NewConnection {
 }
 
 impl NewConnection {
-    /// Whether it only waits to be told that there is no place for it.
+    /// Returns whether the connection is over the limit and is open only to receive an error.
     pub fn is_refused(&self) -> bool {
         self.refused_at.is_some()
     }
 
-    /// Waits until it is known what the client speaks. None: it was not understood, which `tls` has told it, or it is gone.
+    /// Detects TLS or plaintext and performs any handshake. Returns `None` if the client disconnected or `tls` rejected
+    /// it.
     pub async fn greet(self, tls: &ServerTls) -> Option<ClientStream> {
         let from = self.stream.peer_addr().ok()?;
         let greeted = tls.accept(self.stream, from);
@@ -256,15 +255,15 @@ impl NewConnection {
     }
 }
 
-/// A client's connection, with what is spoken on it.
+/// The byte stream of a client connection, plaintext or TLS.
 pub struct ClientStream {
     stream: MaybeTlsStream<TcpStream>,
     connection: Connection,
-    /// Closes the connection: unless it sends something before, or in any case where it is refused.
+    /// Closes the connection when it fires. Cancelled by the first byte received, unless the connection is rejected.
     ends: Option<Pin<Box<Sleep>>>,
     /// Bytes received since HTTP/2's receive queue was last emptied.
     came: usize,
-    /// Set once the node has closed its side: when it waits no longer for the client to do so.
+    /// Limits the wait for the client to close its side. Set once the node has closed its own.
     lingers: Option<Pin<Box<Sleep>>>,
     _place: OwnedSemaphorePermit,
 }
@@ -287,7 +286,6 @@ impl ClientStream {
         Self { stream, connection: Connection(Arc::new(state)), ends, came: 0, lingers: None, _place: place }
     }
 
-    /// What its requests have in their extensions.
     pub fn connection(&self) -> &Connection {
         &self.connection
     }
@@ -309,7 +307,7 @@ impl AsyncRead for ClientStream {
             && ends.as_mut().poll(context).is_ready()
         {
             if is_refused {
-                // As if the client had closed it: what it was answered is still sent.
+                // Report EOF instead of an error, so that queued responses are still sent.
                 return Poll::Ready(Ok(()));
             }
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client sent no data")));
@@ -412,7 +410,7 @@ mod tests {
         }
         assert_eq!(congestion.admitted(11), Some(6));
         assert!(congestion.refused(), "that is news again");
-        // With a single place too.
+        // The same holds with a limit of one.
         let mut congestion = Congestion::new(1);
         assert!(congestion.refused());
         assert_eq!(congestion.admitted(1), Some(1));

@@ -1,4 +1,4 @@
-//! One request on an HTTP/2 stream, and its response.
+//! Serves one request on an HTTP/2 stream and sends its response.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -16,42 +16,42 @@ use tokio::sync::{Notify, SetOnce, oneshot};
 use tonic::body::Body;
 use tower::Service;
 
-/// gRPC makes RESOURCE_EXHAUSTED of it.
+/// gRPC clients map this reset code to RESOURCE_EXHAUSTED.
 const TOO_SLOW: Reason = Reason::ENHANCE_YOUR_CALM;
 
-/// Resets a call whose client does not read its response; in the request's extensions.
+/// Resets a call whose client does not read its response. Stored in the request's extensions.
 #[derive(Clone, Debug, Default)]
 pub struct Reset(Arc<Fate>);
 
 #[derive(Debug, Default)]
 struct Fate {
     now: Notify,
-    /// Set once no more is added to the answer.
+    /// How long the client may go without reading. Set once the response is complete.
     patience: SetOnce<Duration>,
 }
 
 impl Reset {
-    /// Frees what HTTP/2 buffers for the call. The connection's other calls go on.
+    /// Resets the call and frees its HTTP/2 buffers. Other calls on the connection are unaffected.
     pub fn now(&self) {
         tracing::info!("cancelling a call: the client is not reading the response");
         self.0.now.notify_one();
     }
 
-    /// From now on the client may take nothing for so long at most, until it has taken the rest.
+    /// Resets the call if the client stops reading the rest of the response for `timeout`.
     pub fn unless_taken(&self, patience: Duration) {
-        // The first to say so counts.
+        // The first timeout set wins.
         let _ = self.0.patience.set(patience);
     }
 
-    /// Resolves when the client has taken nothing for too long since this was asked.
+    /// Resolves once the drain timeout has been set and has elapsed since this call.
     async fn is_due(&self) {
         let patience = *self.0.patience.wait().await;
         tokio::time::sleep(patience).await;
         tracing::info!("cancelling a call: the client is not reading the end of the response");
     }
 
-    /// The same, and whenever it is to be now, for a server that does not say whether it waits for its client: `asked` counts how often it
-    /// asked for more of the answer.
+    /// Resolves when the call must be reset, for servers that do not expose whether they are blocked on the client.
+    /// `poll_count` counts the server's polls of the response body.
     pub async fn is_called_for(&self, asked: &AtomicU64) {
         let silent = async {
             let patience = *self.0.patience.wait().await;
@@ -73,13 +73,13 @@ impl Reset {
     }
 }
 
-/// Lives as long as HTTP/2 has something of a response; in the request's extensions.
+/// Stays alive while HTTP/2 buffers any part of a response. Stored in the request's extensions.
 #[derive(Clone, Debug)]
 pub(crate) struct Unsent(
     #[allow(dead_code, reason = "what counts is when it is dropped")] Arc<oneshot::Sender<Infallible>>,
 );
 
-/// Has a request answered. Ends early when the client cancels it.
+/// Passes a request to `service` and sends the response. Returns early if the client cancels.
 pub(crate) async fn exchange<S>(
     mut service: S,
     mut request: http::Request<Body>,
@@ -108,7 +108,8 @@ pub(crate) async fn exchange<S>(
     }
     let given = async {
         send(&mut out, body, &reset).await?;
-        // A client that takes no more may be waiting to send: while this lies in HTTP/2, it hears nothing of the end.
+        // A client that has stopped reading may be blocked on sending, and never sees the end of the stream while it
+        // is buffered in HTTP/2.
         tokio::select! {
             biased;
             _ = all_sent => Ok(()),
@@ -125,10 +126,10 @@ pub(crate) async fn exchange<S>(
     }
 }
 
-/// Sends a response's body as the client's window allows, or until it cancels.
+/// Sends a response body as the client's window allows, or until the client cancels.
 ///
 /// # Errors
-/// The body breaks off, or the client takes nothing of the end for too long.
+/// Fails if the body fails or the drain timeout expires.
 async fn send(out: &mut SendStream<Bytes>, mut body: Body, reset: &Reset) -> Result<(), Reason> {
     loop {
         let next = poll_fn(|context| match out.poll_reset(context) {
@@ -167,12 +168,13 @@ async fn send(out: &mut SendStream<Bytes>, mut body: Body, reset: &Reset) -> Res
     }
 }
 
-/// Waits until the client's window is open, so that HTTP/2 buffers no more than this. False: the call was cancelled.
+/// Waits until the client's window is open, so that HTTP/2 buffers no more than `data`. Returns `false` if the call was
+/// cancelled.
 async fn has_window(out: &mut SendStream<Bytes>, data: &Bytes) -> bool {
     if data.is_empty() {
         return true;
     }
-    // One byte: capacity that is reserved for one call is taken from the others.
+    // Reserve only one byte, because capacity reserved for one call is unavailable to the others.
     out.reserve_capacity(1);
     while out.capacity() == 0 {
         if !matches!(poll_fn(|context| out.poll_capacity(context)).await, Some(Ok(_))) {

@@ -1,7 +1,6 @@
-//! Clients' connections: HTTP/2, and the bytes of requests and answers within the node's budgets.
+//! Client connections: HTTP/2 handling, and accounting of request and response bytes against the node's memory budgets.
 //!
-//! Flows in: TCP connections, encrypted or not. Flows out: requests whose messages have room, and answers as fast as clients take them. Must never
-//! know what a call means beyond how large its messages may be.
+//! This layer knows nothing about a call except how large its messages may be.
 
 pub mod byte_budget;
 pub mod call_limits;

@@ -19,36 +19,36 @@ use crate::connections::{Connection, NewConnection};
 use crate::exchange::exchange;
 use crate::misdirected::Misdirected;
 
-/// A connection that is idle for so long is pinged,
+/// A connection that is idle for this long is pinged.
 const ASK_AFTER: Duration = Duration::from_secs(15);
-/// and is closed without an answer within this.
+/// A connection is closed if a ping goes unanswered for this long.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-/// The longest time in which streams on a connection that is too old may still end by themselves; a tenth of its age where that is less.
+/// Maximum time that streams on an expired connection get to finish. The grace period is a tenth of the maximum age if
+/// that is less.
 const MOST_GRACE: Duration = Duration::from_secs(60);
 /// Time for the HTTP/2 connection preface. Pings cannot detect a dead client before it.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection is closed gracefully after one such period without any call. Clients reconnect for their next call.
 const IDLE_PERIOD: Duration = Duration::from_secs(600);
 const HEADER_BYTES: u32 = 16 * 1024;
-/// h2 closes a connection whose queued DATA frames fall short of 256 bytes each by more than this in sum: several
-/// times what can arrive between two times that its queue is emptied.
+/// h2 closes a connection when the total by which its queued DATA frames fall short of 256 bytes exceeds this. It is
+/// several times what can arrive between two drains of the queue.
 const SMALL_FRAMES: usize = 512 * 1024;
 
-/// HTTP/2's flow control for clients, and how long a connection lasts.
+/// HTTP/2 flow control and connection lifetime settings for clients.
 #[derive(Clone, Copy, Debug)]
 pub struct HttpLimits {
-    /// The window of a connection. A request has half of it.
+    /// The connection's flow-control window. Each request gets half of it.
     pub window: u32,
-    /// The longest frame.
     pub frame: u32,
-    /// Requests of one connection that may be under way at once.
+    /// Maximum concurrent requests per connection.
     pub requests: u32,
-    /// After so long clients have to make a new connection, where it is encrypted: a certificate lasts no longer than that.
+    /// Encrypted connections must be replaced after this time, so that none outlives its certificate for longer.
     pub age: Duration,
 }
 
-/// Serves connections until it is told to close; then until all open requests are answered. `kafka_port`: where clients of Kafka should
-/// have gone, if anywhere.
+/// Serves connections until `shutdown` is cancelled, then waits for open requests to finish. `kafka_port` is logged as
+/// a hint when a Kafka client connects here.
 pub async fn serve<S>(
     incoming: impl Stream<Item = io::Result<NewConnection>>,
     tls: ServerTls,
@@ -129,7 +129,7 @@ async fn serve_connection<S>(
     let aging = grow_old(&connection, limits.age, &no_more_calls);
     tokio::pin!(silent, aging);
     let mut idle_checks = tokio::time::interval(IDLE_PERIOD);
-    // The first check is due at once.
+    // Start as used, because the first idle check fires immediately.
     let (mut is_closing, mut was_used) = (false, true);
     loop {
         tokio::select! {
@@ -159,11 +159,11 @@ async fn serve_connection<S>(
     }
 }
 
-/// Has calls move to a new connection once an encrypted one is too old: first no new ones are taken, then streams end that are still
-/// open. The connection closes with its last call.
+/// Retires an encrypted connection at its maximum age. New calls are rejected first, and open streams end after a grace
+/// period. The connection closes with its last call.
 async fn grow_old(connection: &Connection, age: Duration, no_more_calls: &CancellationToken) -> Infallible {
     if connection.is_encrypted() {
-        // Clients that came at once, as after a start, do not all go at once.
+        // Add jitter, so that clients that connected together do not all reconnect together.
         tokio::time::sleep(age.mul_f64(rand::random_range(0.9..1.0))).await;
         no_more_calls.cancel();
         tokio::time::sleep((age / 10).min(MOST_GRACE)).await;
@@ -172,7 +172,7 @@ async fn grow_old(connection: &Connection, age: Duration, no_more_calls: &Cancel
     std::future::pending().await
 }
 
-/// Waits until a client answers no ping, or reads nothing: only closing the connection frees what is buffered for it.
+/// Waits until the client stops answering pings or reading. Only closing the connection frees the data buffered for it.
 async fn until_silent(mut pings: PingPong, connection: &Connection) {
     loop {
         tokio::time::sleep(ASK_AFTER).await;
@@ -181,7 +181,7 @@ async fn until_silent(mut pings: PingPong, connection: &Connection) {
         }
         let answer = pings.ping(Ping::opaque());
         tokio::pin!(answer);
-        // Over a slow line a ping and its answer wait behind data.
+        // On a slow link, the ping and its reply queue behind data.
         while tokio::time::timeout(ANSWER_WITHIN, &mut answer).await.is_err() {
             if !connection.is_in_use() {
                 return;

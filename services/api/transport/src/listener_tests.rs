@@ -1,4 +1,4 @@
-//! Connections with everything but the node behind them: what a client gets.
+//! Tests the HTTP/2 listener over real connections, with stub services.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -22,11 +22,11 @@ use crate::response_stream::{in_order, response_stream};
 
 const AGE: Duration = Duration::from_millis(300);
 const LIMITS: HttpLimits = HttpLimits { window: 1 << 20, frame: 16 * 1024, requests: 16, age: AGE };
-/// What gives a reader's credit back, and is the smallest message that clients send often.
+/// A credit message, the smallest message that clients send frequently.
 const TINY: Bytes = Bytes::from_static(b"\0\0\0\0\x06\x12\x04\x08\x80\x80\x04");
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Answers as the function does.
+/// A service that responds by calling a closure.
 #[derive(Clone)]
 struct Answers<F>(F);
 
@@ -56,7 +56,7 @@ struct World {
 }
 
 impl World {
-    /// A listener, and a connection to it.
+    /// Starts a plaintext listener and connects a client.
     async fn with<F, A>(answer: F) -> Self
     where
         F: Fn(Request<Body>) -> A + Clone + Send + 'static,
@@ -65,7 +65,7 @@ impl World {
         Self::over(ServerTls::off(Audience::Clients), async |stream| stream, answer).await
     }
 
-    /// The same where something is spoken on the connection before HTTP/2.
+    /// Starts a listener with `tls` and connects a client, running `connect` before the HTTP/2 handshake.
     async fn over<IO, F, A>(tls: ServerTls, greet: impl AsyncFnOnce(TcpStream) -> IO, answer: F) -> Self
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -77,7 +77,7 @@ impl World {
         let close = CancellationToken::new();
         let incoming = accept(listener, "client", ConnectionPlaces::new(10), Default::default());
         let served = tokio::spawn(serve(incoming, tls, Answers(answer), LIMITS, None, close.clone()));
-        // It says nothing, and holds up nobody.
+        // A connection that sends nothing must not block others.
         let _silent = TcpStream::connect(address).await.unwrap();
         let stream = greet(TcpStream::connect(address).await.unwrap()).await;
         let mut http = h2::client::Builder::new();
@@ -89,7 +89,7 @@ impl World {
 
     async fn ask(&mut self, path: &str) -> Response<h2::RecvStream> {
         let (answer, _) = self.client.send_request(request(path), true).unwrap();
-        tokio::time::timeout(WITHIN, answer).await.expect("an answer in time").unwrap()
+        tokio::time::timeout(WITHIN, answer).await.expect("timed out waiting for the response").unwrap()
     }
 }
 
@@ -101,7 +101,7 @@ fn empty() -> Response<Body> {
     Response::new(Body::empty())
 }
 
-/// As when a shard has no leader for a while: the messages wait in the windows, and there are as many as go into those.
+/// Simulates a shard without a leader, where messages queue up until the flow-control window is full.
 #[tokio::test]
 async fn very_many_tiny_messages_wait_without_harm_to_their_connection() {
     let (go, gone) = watch::channel(false);
@@ -134,16 +134,16 @@ async fn very_many_tiny_messages_wait_without_harm_to_their_connection() {
             out.send_data(TINY, false).unwrap();
         }
     };
-    tokio::time::timeout(WITHIN, send(messages)).await.expect("all that the window takes");
+    tokio::time::timeout(WITHIN, send(messages)).await.expect("timed out filling the window");
     assert_eq!(world.ask("/other").await.status(), 200);
     go.send(true).unwrap();
-    tokio::time::timeout(WITHIN, send(messages)).await.expect("the window opens again");
+    tokio::time::timeout(WITHIN, send(messages)).await.expect("the window did not reopen");
     out.send_data(Bytes::new(), true).unwrap();
-    let answer = tokio::time::timeout(WITHIN, answer).await.expect("an answer in time").unwrap();
+    let answer = tokio::time::timeout(WITHIN, answer).await.expect("timed out waiting for the response").unwrap();
     assert_eq!(answer.headers()["bytes"], HeaderValue::from(2 * messages * TINY.len()));
 }
 
-/// An answer without an end. Each part of it is seen until it is dropped.
+/// An infinite response body. Each chunk holds a sender, so the test can tell when all are dropped.
 struct Endless(mpsc::Sender<()>);
 
 struct Part(Vec<u8>, #[allow(dead_code, reason = "what counts is when it is dropped")] mpsc::Sender<()>);
@@ -171,7 +171,7 @@ impl http_body::Body for Endless {
 async fn an_answer_that_nobody_takes_ends_alone_and_frees_what_it_held() {
     let (stuck, mut resets) = mpsc::channel(1);
     let (held, mut all_dropped) = mpsc::channel(1);
-    // The only one that is not in a part of the answer goes with the first call.
+    // The first call takes the only sender that is not owned by a chunk.
     let held = std::sync::Arc::new(parking_lot::Mutex::new(Some(held)));
     let mut world = World::with(move |request| {
         let (stuck, held) = (stuck.clone(), held.clone());
@@ -201,7 +201,7 @@ async fn an_answer_that_nobody_takes_ends_alone_and_frees_what_it_held() {
     assert_eq!(error.reason(), Some(Reason::ENHANCE_YOUR_CALM), "{error}");
 }
 
-/// A stream of answers as tonic gives it, in pieces of a size.
+/// A response body like tonic's, built from a stream of chunk sizes and a final status.
 struct Given(futures::stream::BoxStream<'static, Result<usize, tonic::Status>>);
 
 impl http_body::Body for Given {
@@ -221,11 +221,11 @@ impl http_body::Body for Given {
     }
 }
 
-/// Its request's window is full, as nobody reads it any more, and so is that of its answer: it would wait for ever.
+/// Both the request and response windows are full, so without a reset the client would wait forever.
 #[tokio::test]
 async fn a_client_that_fetches_nothing_hears_that_its_stream_has_ended() {
     const PIECE: usize = 40_000;
-    // What the window does not take waits here, or lies in HTTP/2 together with the end.
+    // With four chunks the excess waits in the queue. With two it is buffered in HTTP/2 together with the trailers.
     for pieces in [4, 2] {
         let places = std::sync::Arc::new(tokio::sync::Semaphore::new(1));
         let free = places.clone();
@@ -245,9 +245,9 @@ async fn a_client_that_fetches_nothing_hears_that_its_stream_has_ended() {
         })
         .await;
         let (answer, mut out) = world.client.send_request(request("/"), false).unwrap();
-        let _unread = tokio::time::timeout(WITHIN, answer).await.expect("an answer in time").unwrap();
+        let _unread = tokio::time::timeout(WITHIN, answer).await.expect("timed out waiting for the response").unwrap();
         let reset = tokio::time::timeout(WITHIN, poll_fn(|context| out.poll_reset(context))).await;
-        assert_eq!(reset.expect("it hears of it").unwrap(), Reason::ENHANCE_YOUR_CALM, "{pieces}");
+        assert_eq!(reset.expect("timed out waiting for the reset").unwrap(), Reason::ENHANCE_YOUR_CALM, "{pieces}");
         let given_back = tokio::time::timeout(WITHIN, free.acquire()).await;
         assert!(given_back.is_ok(), "the place is others'");
     }
@@ -272,10 +272,10 @@ async fn what_is_under_way_is_answered_when_the_listener_closes() {
     tokio::task::yield_now().await;
     go.send(true).unwrap();
     assert_eq!(tokio::time::timeout(WITHIN, answer).await.expect("in time").unwrap().status(), 200);
-    tokio::time::timeout(WITHIN, world.served).await.expect("then it ends").unwrap();
+    tokio::time::timeout(WITHIN, world.served).await.expect("the server did not stop").unwrap();
 }
 
-/// A listener's TLS, and a client's that trusts it.
+/// Creates a server TLS configuration and a client configuration that trusts it.
 fn certificates(folder: &std::path::Path) -> (ServerTls, ClientTls) {
     let authority = Authority::new("test", Validity::lasting(WITHIN)).unwrap();
     let own = TlsFiles { key: None, ..authority.issued().write(folder, "ca").unwrap() };
@@ -305,7 +305,7 @@ async fn an_old_connection_answers_what_it_has_takes_no_more_and_ends_its_stream
     let connection = tokio::time::timeout(WITHIN, comes.recv()).await.expect("a call").unwrap();
     assert!(connection.is_encrypted() && connection.end().is_none());
     let refused = async {
-        // A client sees it before it has sent anything, and makes a new connection.
+        // A client sees the GOAWAY before sending a request, and would reconnect.
         while let Ok(next) = world.client.clone().ready().await {
             world.client = next;
             tokio::time::sleep(AGE / 10).await;
@@ -314,7 +314,7 @@ async fn an_old_connection_answers_what_it_has_takes_no_more_and_ends_its_stream
             tokio::time::sleep(AGE / 10).await;
         }
     };
-    tokio::time::timeout(WITHIN, refused).await.expect("it gets old");
+    tokio::time::timeout(WITHIN, refused).await.expect("the connection did not expire");
     assert_eq!(connection.end().unwrap().reason, meridian_wire::Reason::ConnectionAged);
     go.send(true).unwrap();
     assert_eq!(tokio::time::timeout(WITHIN, answer).await.expect("in time").unwrap().status(), 200);
@@ -360,5 +360,5 @@ async fn an_incomplete_preface_times_out() {
     tokio::time::sleep(2 * PREFACE_TIMEOUT).await;
     tokio::time::resume();
     let mut sink = tokio::io::sink();
-    tokio::time::timeout(WITHIN, tokio::io::copy(&mut client, &mut sink)).await.expect("it is closed").ok();
+    tokio::time::timeout(WITHIN, tokio::io::copy(&mut client, &mut sink)).await.expect("the connection was not closed").ok();
 }

@@ -1,5 +1,5 @@
-//! Bounds open requests and the bytes of their messages before anything is decoded: a flood fills the budget, not the
-//! memory.
+//! Limits open requests and the bytes of their messages before anything is decoded, so that a flood exhausts the budget
+//! instead of memory.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -21,7 +21,7 @@ use crate::request_body::RequestBody;
 use crate::request_messages::RequestMessages;
 use crate::response_body::ResponseBody;
 
-/// The client's deadline, in gRPC's form: up to eight digits and a unit.
+/// Parses the `grpc-timeout` header, which is up to eight digits and a unit.
 pub fn patience(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -55,15 +55,15 @@ pub struct MeteringLayer {
 }
 
 impl MeteringLayer {
-    /// For so many requests at once, with `budget` for their messages.
+    /// Creates a layer that allows `limit` concurrent requests and charges their messages to `budget`.
     pub fn new(limit: usize, budget: Arc<ByteBudget>, metrics: Arc<Metrics>) -> Self {
         Self { limit, places: Arc::new(Semaphore::new(limit)), budget, metrics }
     }
 
-    /// Takes a request's place.
+    /// Acquires a slot for one request.
     ///
     /// # Errors
-    /// All places are taken.
+    /// OVERLOADED if all slots are in use.
     fn take_place(&self) -> Result<OwnedSemaphorePermit, ApiError> {
         self.places.clone().try_acquire_owned().map_err(|_| {
             let limit = self.limit;
@@ -141,7 +141,7 @@ where
             };
             let extensions = answer.extensions_mut();
             let (messages, kept) = (extensions.remove(), extensions.remove());
-            // The place is held until HTTP/2 has sent the whole response.
+            // The slot is held until HTTP/2 has sent the whole response.
             Ok(answer.map(|body| TonicBody::new(ResponseBody::new(body, messages, kept, (place, unsent)))))
         })
     }

@@ -1,4 +1,5 @@
-//! Clients of Kafka that come to the client listener. Their protocol has no room to tell them, so the node's log says which port they want.
+//! Detects Kafka clients that connect to the gRPC port. Their protocol cannot carry an explanation, so the node logs
+//! the correct port.
 
 use std::time::Duration;
 
@@ -7,27 +8,27 @@ use tokio::time::Instant;
 
 use crate::connections::Connection;
 
-/// How long it is not said again. They connect anew at once.
+/// Minimum time between warnings, since these clients reconnect immediately.
 const SAY_AGAIN: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// Produces rate-limited warnings about Kafka clients on the gRPC port.
 #[derive(Debug)]
 pub(super) struct Misdirected {
-    /// None: this node takes no such clients.
+    /// `None` if this node has no Kafka listener.
     kafka_port: Option<u16>,
     said: Mutex<Option<Instant>>,
 }
 
 impl Misdirected {
-    /// Before any has come.
     pub fn new(kafka_port: Option<u16>) -> Self {
         Self { kafka_port, said: Mutex::default() }
     }
 
-    /// What is to be logged of a connection on which HTTP/2 is not spoken; none: it is no client of Kafka, or that is no news.
+    /// Returns the warning to log for a failed HTTP/2 handshake, or `None` if the client is not a Kafka client or a
+    /// warning was logged recently.
     pub fn advice(&self, connection: &Connection) -> Option<String> {
         let mut said = self.said.lock();
-        // Kafka's requests begin with their length in four bytes, and the first one is short.
+        // A Kafka request starts with a four-byte length, and the first request is short, so its first byte is zero.
         if connection.first_byte() != Some(0) || said.is_some_and(|at| at.elapsed() < SAY_AGAIN) {
             return None;
         }

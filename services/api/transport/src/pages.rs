@@ -2,27 +2,27 @@
 
 use meridian_wire::Message;
 
-/// The size of a page: gRPC clients take 4 MiB by default, and labels may be long.
+/// Maximum size of a page. gRPC clients accept 4 MiB by default, and labels may be long.
 pub const PAGE_BYTES: usize = 3 << 20;
 
-/// What is left of a page.
+/// The rows and bytes that still fit in a page.
 pub struct PageRoom {
     rows: usize,
     bytes: usize,
 }
 
 impl PageRoom {
-    /// For up to so many rows.
+    /// Creates a budget for up to `rows` rows.
     pub fn of(rows: usize) -> Self {
         Self { rows, bytes: PAGE_BYTES }
     }
 
-    /// Whether nothing more fits.
     pub fn is_full(&self) -> bool {
         self.rows == 0 || self.bytes == 0
     }
 
-    /// Reserves what a row needs, if it fits. The first always does, so that every list ends.
+    /// Reserves space for `row` and returns whether it fits. The first row always fits, so that pagination makes
+    /// progress.
     pub fn takes(&mut self, row: &impl Message) -> bool {
         let bytes = row.encoded_len();
         if self.is_full() || bytes > self.bytes && self.bytes < PAGE_BYTES {

@@ -1,6 +1,7 @@
-//! Request bodies that were received and not read yet, bounded by HTTP/2's windows. HTTP/2 keeps each DATA frame
-//! apart, at many times the price of a small message, and closes a connection that has too many: so they are moved
-//! out of there and coalesced before more is read.
+//! Buffers request bodies that were received but not read yet, bounded by the HTTP/2 windows.
+//!
+//! h2 stores each DATA frame separately, at many times the size of a small message, and closes a connection that has
+//! too many. Frames are therefore moved here and coalesced before more is read.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -13,16 +14,16 @@ use http_body::{Body, Frame};
 use parking_lot::Mutex;
 use tonic::Status;
 
-/// Frames up to this size are coalesced,
+/// Frames up to this size are coalesced.
 const SMALL: usize = 1024;
-/// into buffers of about this size.
+/// Maximum size of a buffer of coalesced frames.
 const TOGETHER: usize = 16 * 1024;
 
 /// Received bytes in order.
 #[derive(Debug, Default)]
 struct ByteQueue {
     parts: VecDeque<Bytes>,
-    /// Small frames after `parts`, coalesced.
+    /// Coalesced small frames that follow `chunks`.
     small: Vec<u8>,
     bytes: usize,
 }
@@ -41,7 +42,7 @@ impl ByteQueue {
         }
     }
 
-    /// Closes the buffer of small frames: what follows begins a new one.
+    /// Moves the coalesced frames to `chunks`, so that later frames start a new buffer.
     fn close(&mut self) {
         if !self.small.is_empty() {
             self.parts.push_back(std::mem::take(&mut self.small).into());
@@ -64,7 +65,7 @@ struct ReceiveBuffer {
     queue: ByteQueue,
     /// How the body ended, once that was received.
     end: Option<Result<(), h2::Error>>,
-    /// The task that reads.
+    /// Wakes the task that reads the body.
     reader: Waker,
 }
 
@@ -81,9 +82,9 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Opens the client's window by so many bytes.
+    /// Returns `bytes` to the client's flow-control window.
     fn give_back(&mut self, bytes: usize) {
-        // It fails when the stream has ended, and needs no window then.
+        // This fails only if the stream has ended, when no window is needed.
         let _ = self.stream.flow_control().release_capacity(bytes);
     }
 
@@ -121,7 +122,7 @@ impl Drop for ReceiveBuffer {
 pub(crate) struct ReceiveBuffers(Mutex<Vec<Weak<Mutex<ReceiveBuffer>>>>);
 
 impl ReceiveBuffers {
-    /// The body of one more request.
+    /// Registers a new request and returns its body.
     pub fn body(&self, stream: RecvStream) -> BufferedBody {
         let buffer =
             ReceiveBuffer { stream, queue: ByteQueue::default(), end: None, reader: Waker::noop().clone() };
@@ -130,7 +131,7 @@ impl ReceiveBuffers {
         BufferedBody(buffer)
     }
 
-    /// Empties HTTP/2's receive queue. The caller must hold no lock of HTTP/2.
+    /// Drains HTTP/2's receive queue into the buffers. The caller must not hold any h2 lock.
     pub fn coalesce(&self) {
         self.0.lock().retain(|buffer| {
             let buffer = buffer.upgrade();

@@ -1,8 +1,8 @@
-//! The body of a request. Each message needs a permit of the byte budget before it is read off the connection.
+//! A request body that acquires a byte budget permit for each message before reading it from the connection.
 //!
-//! The permit is for the whole message, as soon as its length prefix is there: so two half-read messages never wait
-//! for each other, and what waits is in HTTP/2's windows, which bound it. A message that is complete is passed on
-//! before the next one waits.
+//! The permit covers the whole message and is acquired as soon as the length prefix arrives. Two half-read messages
+//! therefore never wait for each other, and waiting data is bounded by the HTTP/2 windows. A complete message is passed
+//! on before the next one waits.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,10 +22,10 @@ use crate::call_limits::Call;
 use crate::metrics::Metrics;
 use crate::request_messages::{RequestMessage, RequestMessages};
 
-/// A message must be complete within this after its permit was given, and a second more for each mebibyte; so must a
-/// request of one message.
+/// Time allowed to receive a message once it has its permit, plus one second per MiB. Also applies to the whole of a
+/// single-message request.
 const MESSAGE_WITHIN: Duration = Duration::from_secs(10);
-/// What tonic sees of a message that bypasses it: an empty one.
+/// The empty message that tonic decodes in place of each message that bypasses it.
 const NEWS: [u8; GRPC_PREFIX] = [0; GRPC_PREFIX];
 
 fn too_late() -> ApiError {
@@ -33,7 +33,7 @@ fn too_late() -> ApiError {
         .retry_after(RETRY_AFTER)
 }
 
-/// A gRPC message's flag and length, as far as received.
+/// The compression flag and length of a gRPC message, possibly incomplete.
 #[derive(Debug, Default)]
 struct Prefix {
     bytes: [u8; GRPC_PREFIX],
@@ -41,10 +41,10 @@ struct Prefix {
 }
 
 impl Prefix {
-    /// Reads its bytes; gives the message's length once it is complete.
+    /// Consumes prefix bytes from `chunk`. Returns the message length once the prefix is complete.
     ///
     /// # Errors
-    /// The message is compressed.
+    /// Fails if the message is compressed.
     fn take_from(&mut self, part: &mut Bytes) -> Result<Option<usize>, ApiError> {
         let step = (GRPC_PREFIX - self.have).min(part.len());
         part.copy_to_slice(&mut self.bytes[self.have..self.have + step]);
@@ -66,14 +66,14 @@ impl Prefix {
 
 /// A message that is being received.
 struct Coming {
-    /// Bytes that are missing.
+    /// Bytes still to be received.
     left: usize,
     taken: BytePermit,
-    /// What was received, where the message bypasses tonic.
+    /// The bytes received so far. Used only if the message bypasses tonic.
     bytes: Vec<u8>,
 }
 
-/// See the module.
+/// A request body that charges each message to a byte budget.
 pub(crate) struct RequestBody {
     inner: TonicBody,
     call: Call,
@@ -81,16 +81,16 @@ pub(crate) struct RequestBody {
     metrics: Arc<Metrics>,
     received: RequestMessages,
     prefix: Prefix,
-    /// A message's length, while it waits for its permit.
+    /// The length of a message that is waiting for its permit, and the future that acquires it.
     waiting: Option<(usize, BoxFuture<'static, Result<BytePermit, ApiError>>)>,
     coming: Option<Coming>,
     /// Received bytes that follow the last message, or wait for a permit.
     rest: Bytes,
-    /// When the present message must be complete.
+    /// When the current message must be complete.
     overdue: Option<Instant>,
-    /// Made when something is waited for: most messages arrive in one frame.
+    /// Created lazily, because most messages arrive in one frame.
     timer: Option<Pin<Box<Sleep>>>,
-    /// Messages that got a permit.
+    /// The number of messages that have been given a permit.
     messages: u64,
     ended: bool,
 }
@@ -98,7 +98,7 @@ pub(crate) struct RequestBody {
 type Polled = Poll<Option<Result<Frame<Bytes>, Status>>>;
 
 impl RequestBody {
-    /// The body of such a call. Complete messages are put into `received`.
+    /// Wraps `inner`. Complete messages that bypass tonic are pushed to `received`.
     pub fn new(
         inner: TonicBody,
         call: Call,
@@ -131,7 +131,7 @@ impl RequestBody {
         self.overdue = Some(Instant::now() + within);
     }
 
-    /// Whether the present message is overdue; if not, the task is woken when it is.
+    /// Returns whether the deadline has passed. If not, the task is woken when it does.
     fn is_too_late(&mut self, context: &mut Context<'_>) -> bool {
         let Some(overdue) = self.overdue else { return false };
         let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(overdue)));
@@ -149,7 +149,7 @@ impl RequestBody {
         Poll::Ready(Some(Err(error.into())))
     }
 
-    /// A message's length is known: it gets its permit, or waits for it.
+    /// Acquires the permit for a message of `len` bytes, or starts waiting for it.
     fn begin(&mut self, len: usize) -> Result<(), ApiError> {
         if self.call.has_one_message() && self.messages > 0 {
             return Err(ApiError::new(
@@ -187,7 +187,7 @@ impl RequestBody {
         self.must_come_within(MESSAGE_WITHIN + Duration::from_secs(len as u64 >> 20));
     }
 
-    /// Reads what was received of the message; what it gives is for tonic.
+    /// Moves buffered bytes into the current message. Returns the bytes to pass to tonic, if any.
     fn go_on(&mut self, mut coming: Coming) -> Option<Bytes> {
         let part = self.rest.split_to(coming.left.min(self.rest.len()));
         coming.left -= part.len();
@@ -245,7 +245,7 @@ impl Body for RequestBody {
                     Err(error) => Err(error),
                 };
                 match begun {
-                    // tonic reads the prefix too, where it reads the message.
+                    // tonic needs the prefix of any message that it decodes itself.
                     Ok(true) if !this.call.is_received() => {
                         return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(
                             &this.prefix.bytes,
@@ -288,7 +288,7 @@ mod tests {
     use super::*;
     use crate::call_limits::{BATCH_OVERHEAD, MESSAGE_BYTES, PUBLISH_BATCHES};
 
-    /// The parts of a body, which then ends, or does not.
+    /// A body that yields the given chunks, then ends if the flag is set and otherwise stays pending.
     struct Parts(VecDeque<Bytes>, bool);
 
     impl Body for Parts {
@@ -358,7 +358,7 @@ mod tests {
             }
             assert!(matches!(poll(&mut batches), Poll::Ready(None)) && batches.is_end_stream());
             assert_eq!(budget.taken(), 0);
-            // What is not received is passed on as it is.
+            // Messages that do not bypass tonic are passed through unchanged.
             let mut small = body(Call::SmallMessages, &budget, parts(), true);
             let mut all = Vec::new();
             while let Poll::Ready(Some(Ok(frame))) = poll(&mut small) {
@@ -385,7 +385,7 @@ mod tests {
         }
     }
 
-    /// The end of one message and the beginning of the next in one part: the first does not wait for the second's room.
+    /// One chunk holds the end of a message and the start of the next. The first must not wait for the second's permit.
     #[tokio::test(start_paused = true)]
     async fn a_message_does_not_wait_for_the_room_of_the_next() {
         let budget = ByteBudget::new(10_000);
@@ -397,7 +397,7 @@ mod tests {
         assert_eq!(first.bytes.len(), 4_000);
         drop(first);
         assert_eq!(data(next(&mut body).await), NEWS.as_slice());
-        // And a third that finds none is refused after a while.
+        // A third message that gets no permit is rejected after a timeout.
         let _second = body.received.next().unwrap();
         let mut third = super::tests::body(Call::PublishBatches, &budget, [message(6_000)], false);
         assert_eq!(reason(next(&mut third).await), Reason::Overloaded);
@@ -420,7 +420,7 @@ mod tests {
             drop(body);
             assert_eq!(budget.taken(), 0);
         }
-        // A stream may be silent between its messages.
+        // A streaming call may be idle between messages.
         let mut stream = body(Call::PublishBatches, &budget, [message(100)], false);
         assert_eq!(data(next(&mut stream).await), NEWS.as_slice());
         tokio::time::sleep(10 * MESSAGE_WITHIN).await;

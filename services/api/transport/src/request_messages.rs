@@ -1,7 +1,7 @@
-//! Complete request messages on their way from the request's body to the service.
+//! Passes complete request messages from the request body to the service.
 //!
-//! They bypass tonic, whose buffer keeps the size of a stream's largest message for as long as the stream lives.
-//! tonic decodes an empty message in the place of each.
+//! The messages bypass tonic, whose buffer stays as large as a stream's largest message for the life of the stream.
+//! tonic decodes an empty placeholder for each one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,19 +14,18 @@ use tonic::{Extensions, Request, Status, Streaming};
 
 use crate::byte_budget::BytePermit;
 
-/// A message and its permit, which is to be held for as long as the message is.
+/// A message and its permit. The permit must live as long as the message.
 #[derive(Debug, Default)]
 pub struct RequestMessage {
-    /// Its bytes, in a buffer of their own.
+    /// The encoded message, in its own allocation.
     pub bytes: Bytes,
-    /// Its permit.
     pub taken: BytePermit,
 }
 
-/// What a message waits for before it gets its permit. An error ends its request.
+/// A future that a message awaits before it acquires its permit. An error ends the request.
 pub(crate) type Hold = BoxFuture<'static, Result<(), ApiError>>;
 
-/// The complete messages of a request that were not read yet; in its extensions.
+/// The queue of a request's complete, unread messages. Stored in the request's extensions.
 #[derive(Clone, Default)]
 pub struct RequestMessages(Arc<Mutex<Between>>);
 
@@ -37,7 +36,6 @@ struct Between {
 }
 
 impl RequestMessages {
-    /// Those of a request.
     pub fn of(extensions: &Extensions) -> Self {
         extensions.get::<Self>().cloned().unwrap_or_default()
     }
@@ -47,44 +45,43 @@ impl RequestMessages {
         self.0.lock().messages.push_back(message);
     }
 
-    /// What the message that begins now is to wait for.
+    /// Takes the gate that the next message must await, if any.
     pub fn take_hold(&self) -> Option<Hold> {
         self.0.lock().hold.take()
     }
 
-    /// The oldest.
+    /// Takes the oldest message.
     ///
     /// # Errors
-    /// There is none: the request bypassed [`crate::transport::metering`].
+    /// Fails if the queue is empty, which means that the request bypassed [`crate::transport::metering`].
     pub fn next(&self) -> Result<RequestMessage, ApiError> {
         let message = self.0.lock().messages.pop_front();
         message.ok_or_else(|| ApiError::new(Reason::Internal, "a request bypassed the metering layer"))
     }
 }
 
-/// The messages of a client's stream.
+/// The decoded messages of a client's request stream.
 pub struct RequestStream<T> {
-    /// tonic's stream: an empty message for each that is complete.
+    /// tonic's stream, which yields an empty placeholder for each complete message.
     news: Streaming<T>,
     received: RequestMessages,
 }
 
 impl<T: Message + Default> RequestStream<T> {
-    /// Those of a request.
     pub fn new(request: Request<Streaming<T>>) -> Self {
         let received = RequestMessages::of(request.extensions());
         Self { news: request.into_inner(), received }
     }
 
-    /// The next message, if one comes, stays in HTTP/2's window until this is over.
+    /// Leaves the next message in the HTTP/2 window until `gate` completes.
     pub fn hold_next(&self, hold: Hold) {
         self.received.0.lock().hold = Some(hold);
     }
 
-    /// The next message and its permit; none: the client has closed its side. Cancel safe.
+    /// Returns the next message and its permit, or `None` if the client has closed the stream. Cancel safe.
     ///
     /// # Errors
-    /// It was refused, or cannot be read.
+    /// Fails if the message was rejected or cannot be decoded.
     pub async fn message(&mut self) -> Result<Option<(T, BytePermit)>, Status> {
         if self.news.message().await?.is_none() {
             return Ok(None);

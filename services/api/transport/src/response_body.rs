@@ -1,5 +1,5 @@
-//! Response bodies. They go to HTTP/2 in small copies, so that a client that does not read pins no batches. Each copy
-//! holds its request's place.
+//! Response bodies, passed to HTTP/2 as small copies so that a client that does not read pins no batches. Each copy
+//! holds its request's slot.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,17 +17,16 @@ use crate::byte_budget::BytePermit;
 use crate::exchange::Unsent;
 use crate::response_stream::Unfetched;
 
-/// The largest piece.
 const PIECE: usize = 64 * 1024;
 
-/// A message from this size on is sent as it is, without being copied together with others.
+/// A message of at least this size is passed on directly instead of being copied together with others.
 const OWN_PIECE: usize = 16 * 1024;
 
 /// Messages with their gRPC prefixes in one buffer, and their permit.
 type Framed = (Bytes, BytePermit);
 
-/// Messages that bypass tonic, whose buffer keeps the size of the largest for as long as the stream lives; in a
-/// response's extensions. They precede what tonic encodes.
+/// Response messages that bypass tonic, whose buffer stays as large as the largest message for the life of the stream.
+/// Stored in the response's extensions and sent before anything that tonic encodes.
 #[derive(Clone)]
 pub struct ResponseMessages(Arc<Mutex<Option<BoxStream<'static, Framed>>>>);
 
@@ -37,7 +36,7 @@ impl ResponseMessages {
     }
 }
 
-/// The permit that a response holds until it was sent; in its extensions.
+/// The permit that a response holds until it has been sent. Stored in the response's extensions.
 #[derive(Clone)]
 pub struct ResponseMemory(Arc<Mutex<Option<(BytePermit, Unfetched)>>>);
 
@@ -47,23 +46,23 @@ impl ResponseMemory {
     }
 }
 
-/// What is held until HTTP/2 has nothing left of an answer: the request's place, and the word that something is left.
+/// The request's slot and unsent guard, both held until HTTP/2 has sent the whole response.
 pub(crate) type Held = (OwnedSemaphorePermit, Option<Unsent>);
 
-/// See the module.
+/// A response body that yields bounded chunks, each of which holds the request's guards.
 pub(crate) struct ResponseBody {
     inner: TonicBody,
     messages: Option<BoxStream<'static, Framed>>,
-    /// What is left of the last message, or of tonic's last chunk.
+    /// The uncopied part of the last message or of tonic's last chunk.
     rest: Bytes,
-    /// Its permit.
+    /// The permit for `remaining`.
     taken: BytePermit,
     _room: Option<(BytePermit, Unfetched)>,
     held: Arc<Held>,
 }
 
 impl ResponseBody {
-    /// A body that holds this until HTTP/2 has sent all of it.
+    /// Creates a body that holds `guards` until HTTP/2 has sent all of it.
     pub fn new(
         inner: TonicBody,
         messages: Option<ResponseMessages>,
@@ -80,7 +79,7 @@ impl ResponseBody {
         }
     }
 
-    /// Copies what fits; returns the permit once all is copied.
+    /// Copies as much of `remaining` as fits, and releases its permit once all is copied.
     fn copy_into(&mut self, piece: &mut Vec<u8>) {
         let part = &self.rest[..self.rest.len().min(PIECE - piece.len())];
         piece.extend_from_slice(part);
@@ -93,7 +92,7 @@ impl ResponseBody {
     }
 }
 
-/// Bytes for a client, with what their request holds.
+/// Response bytes that keep their request's guards alive.
 struct Piece<B> {
     bytes: B,
     _held: Arc<Held>,
@@ -120,12 +119,12 @@ impl Body for ResponseBody {
         let this = &mut *self;
         let mut piece = Vec::new();
         this.copy_into(&mut piece);
-        // Messages that are ready share a piece.
+        // Combine all ready messages into one chunk.
         while piece.len() < PIECE
             && let Some(messages) = &mut this.messages
         {
             match messages.poll_next_unpin(context) {
-                // It is a copy already, and pins no batch.
+                // This buffer is already a copy and pins no batch.
                 Poll::Ready(Some((messages, _given_back)))
                     if piece.is_empty() && (OWN_PIECE..=PIECE).contains(&messages.len()) =>
                 {

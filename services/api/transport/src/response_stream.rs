@@ -1,4 +1,4 @@
-//! A stream of responses: queued ones first, then its status. And resets of calls whose clients do not read.
+//! A response stream that yields queued responses and then a status, and that resets calls whose clients do not read.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use crate::metrics::Metrics;
 
 /// The sending side. Dropped without [`ResponseStream::end`], the stream ends with OK.
 pub struct ResponseStream<T> {
-    /// Queues an answer. The stream ends only when every clone and permit of it is gone.
+    /// Queues a response. The stream ends only when every clone and permit of this sender is dropped.
     pub answers: mpsc::Sender<T>,
     last: oneshot::Sender<Status>,
     _over: Over,
 }
 
-/// However a stream ends: a client that takes nothing of what is left holds memory that others need, and may itself wait until its
-/// requests are read.
+/// Starts the drain timeout however the stream ends. A client that does not read the rest holds memory that others
+/// need, and may itself be blocked until its requests are read.
 struct Over {
     reset: Option<Reset>,
     patience: Duration,
@@ -38,8 +38,8 @@ impl Drop for Over {
 /// The status that ends a stream, if it is an error.
 pub type StreamEnd = BoxStream<'static, Status>;
 
-/// A queue for so many responses: its sender, its receiver, and the status that follows. Once it has ended, a client that reads
-/// nothing for as long as `patience` is reset.
+/// Creates a queue for `capacity` responses and returns its sender, its receiver and the final status. After the stream
+/// ends, a client that reads nothing for `timeout` is reset.
 pub fn response_stream<T: Send + 'static>(
     queue: usize,
     reset: Option<Reset>,
@@ -59,7 +59,7 @@ pub fn in_order<T: Send + 'static>(
     queued.map(Ok).chain(end.map(Err))
 }
 
-/// Dropped once a response was read.
+/// Cancels the read timeout when dropped, which happens once the response was read.
 pub struct Unfetched(
     #[allow(dead_code, reason = "what counts is when it is dropped")] oneshot::Sender<Infallible>,
 );
@@ -85,11 +85,11 @@ impl<T: Send + 'static> ResponseStream<T> {
 
     /// Ends the stream with a status, after what is queued.
     pub fn end_with(self, status: Status) {
-        // It fails when the client is gone.
+        // Sending fails only if the client has disconnected.
         let _ = self.last.send(status);
     }
 
-    /// Ends the stream of a client that has read nothing for `patience` with SLOW_READER.
+    /// Ends the stream with SLOW_READER, for a client that has read nothing for `timeout`.
     pub fn cut_off(self, patience: Duration, metrics: &Metrics) {
         let error = ApiError::new(
             Reason::SlowReader,

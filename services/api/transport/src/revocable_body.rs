@@ -1,5 +1,5 @@
-//! The body of an answer that a server of HTTP/1.1 sends, as to browsers. Such a server holds a body for as long as its client reads
-//! nothing. Once the node resets the call, what was not sent yet is given up all the same: others need the memory.
+//! A response body for HTTP/1.1 clients such as browsers. The server holds a body for as long as its client does not
+//! read, so a reset drops the unsent part to free its memory.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -16,17 +16,17 @@ use tonic::body::Body as TonicBody;
 
 use crate::exchange::Reset;
 
-/// See the module.
+/// A response body that is dropped when its call is reset.
 pub struct RevocableBody {
-    /// None: it was given up.
+    /// `None` once the body has been revoked.
     inner: Arc<Mutex<Option<TonicBody>>>,
-    /// How often the server asked for more.
+    /// How many times the server has polled the body.
     asked: Arc<AtomicU64>,
     _alive: oneshot::Sender<Infallible>,
 }
 
 impl RevocableBody {
-    /// A body that lasts until `reset`.
+    /// Wraps `inner` so that it is dropped when `reset` fires.
     pub fn new(inner: TonicBody, reset: Reset) -> Self {
         let (inner, asked) = (Arc::new(Mutex::new(Some(inner))), Arc::<AtomicU64>::default());
         let (alive, gone) = oneshot::channel();
@@ -80,7 +80,7 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(30);
 
-    /// A body, and whether it is still held.
+    /// Returns a body and a function that reports whether its memory is still allocated.
     fn body(reset: &Reset) -> (RevocableBody, impl Fn() -> bool) {
         let memory = Arc::new(());
         let is_held = Arc::downgrade(&memory);
@@ -118,7 +118,7 @@ mod tests {
         reset.unless_taken(PATIENCE);
         for _ in 0..10 {
             tokio::time::sleep(PATIENCE * 2 / 3).await;
-            // As a server does that has room for more, and finds none yet.
+            // Simulate a server that polls for more data and finds none yet.
             slow.asked.fetch_add(1, Ordering::Relaxed);
         }
         assert_eq!(slow.frame().await.unwrap().unwrap().into_data().unwrap(), "an answer");

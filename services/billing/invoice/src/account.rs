@@ -1,4 +1,4 @@
-//! What the books say of one organisation: its months, cards, tenants, usage and invoices.
+//! A view of the ledger for one organisation: its months, rate cards, tenants, usage and invoices.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -11,28 +11,28 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::line::{Subject, field};
 
-/// Months before a draft are rated one by one, so it may be only so far ahead.
+/// Limits how far ahead a draft may be, because all months before it are rated one by one.
 const AHEAD_MS: u64 = 400 * 86_400_000;
 
 pub(crate) struct Account<'a> {
     pub(crate) books: &'a Books,
     pub(crate) id: u64,
-    /// The month in which it was made.
+    /// The month in which the organisation was created.
     pub(crate) first: Month,
     history: &'a OrganisationHistory,
     invoices: BTreeMap<Month, &'a v1::Invoice>,
-    /// Each tenant in the newest version that has it.
+    /// Each tenant, with the latest version of the organisation that includes it.
     tenants: OnceCell<BTreeMap<TenantId, (&'a v1::Organisation, &'a v1::OrganisationTenant)>>,
 }
 
-/// A rate card in one version.
+/// One version of a rate card.
 pub(crate) struct Prices<'a> {
     pub(crate) name: &'a str,
     pub(crate) version: u64,
     pub(crate) card: &'a Card,
 }
 
-/// What a tenant has used of a meter in a region, on those days of a month that are the organisation's.
+/// A tenant's usage of one meter in one region, on the days of a month on which it belonged to the organisation.
 pub(crate) struct Used {
     pub(crate) tenant: TenantId,
     pub(crate) meter: Meter,
@@ -46,7 +46,7 @@ pub(crate) fn sum(all: impl IntoIterator<Item = Counted>) -> Counted {
 }
 
 impl Used {
-    /// Those with usage.
+    /// Iterates over the days that have usage.
     pub(crate) fn days(&self) -> impl Iterator<Item = (Day, Counted)> {
         self.month.days().zip(self.by_day).filter(|(_, counted)| *counted > 0)
     }
@@ -55,7 +55,7 @@ impl Used {
         sum(self.by_day)
     }
 
-    /// What of it is on a line of its month.
+    /// Returns the part of this usage that is billed on a line of the same month.
     pub(crate) fn within(&self, subject: &Subject, card: &Card) -> Counted {
         if !subject.takes(self.meter, &self.region, card) {
             return 0;
@@ -68,7 +68,7 @@ fn not_found(message: String) -> ApiError {
     ApiError::new(Reason::BillingNotFound, message)
 }
 
-/// An invoice or a credit note, by its number in capitals or not.
+/// Looks up an invoice or credit note by its case-insensitive number.
 pub(crate) fn sealed<'a>(books: &'a Books, number: &str) -> Result<&'a v1::Invoice, ApiError> {
     let found = books.facts().invoice(&number.to_ascii_uppercase()).map(AsRef::as_ref);
     found.ok_or_else(|| {
@@ -78,7 +78,7 @@ pub(crate) fn sealed<'a>(books: &'a Books, number: &str) -> Result<&'a v1::Invoi
     })
 }
 
-/// Where a line is among an invoice's.
+/// Converts a 1-based line number to an index into the invoice's lines.
 pub(crate) fn line_index(invoice: &v1::Invoice, line: u32) -> Result<usize, ApiError> {
     let index = (line as usize).checked_sub(1).filter(|index| *index < invoice.lines.len());
     index.ok_or_else(|| {
@@ -103,12 +103,12 @@ impl<'a> Account<'a> {
         Ok(Self::of(books, history))
     }
 
-    /// Deleted ones too.
+    /// Iterates over all organisations, including deleted ones.
     pub(crate) fn all(books: &'a Books) -> impl Iterator<Item = Self> {
         books.facts().organisations().map(|history| Self::of(books, history))
     }
 
-    /// The newest that had this name in that month, or else the newest of the name.
+    /// Finds the newest organisation of this name that existed in `month`, or else the newest of this name.
     pub(crate) fn named(books: &'a Books, name: &str, month: Month) -> Result<Self, ApiError> {
         let newest =
             Self::of(books, books.facts().organisation_named(name).ok_or_else(|| Self::unknown(name))?);
@@ -142,7 +142,7 @@ impl<'a> Account<'a> {
         self.history.deleted_at().is_some()
     }
 
-    /// From when on it can have usage.
+    /// Returns the earliest time at which the organisation can have usage.
     pub(crate) fn since(&self) -> Timestamp {
         let metered = self.books.facts().metering().map_or(0, |metering| metering.since_ms);
         Day::of(made(self.history)).start().max(Timestamp(metered))
@@ -152,7 +152,7 @@ impl<'a> Account<'a> {
         self.first <= month && self.history.deleted_at().is_none_or(|at| month <= Month::of(at))
     }
 
-    /// Whether it can have an invoice for that month.
+    /// Checks that the organisation can have an invoice for `month`.
     pub(crate) fn check_has(&self, month: Month) -> Result<(), ApiError> {
         if !self.was_there(month) {
             let (what, at) = self
@@ -178,7 +178,7 @@ impl<'a> Account<'a> {
         Ok(())
     }
 
-    /// Its sealed invoices, by month.
+    /// Iterates over the organisation's sealed invoices in month order.
     pub(crate) fn invoices(&self) -> impl DoubleEndedIterator<Item = &'a v1::Invoice> {
         self.invoices.values().copied()
     }
@@ -200,7 +200,8 @@ impl<'a> Account<'a> {
             .filter(|one| one.kind() == Kind::CreditNote)
     }
 
-    /// The name of the card that it had last in that month, or else of the first that it got later; and whether it had it then.
+    /// Returns the name of the last rate card assigned in `month`, or else of the first assigned later. The flag is
+    /// true in the first case.
     pub(crate) fn card_name(&self, month: Month) -> Option<(&'a str, bool)> {
         let versions = self.history.versions();
         let from = versions.iter().rposition(|(at, _)| *at <= month.start()).unwrap_or(0);
@@ -211,7 +212,7 @@ impl<'a> Account<'a> {
         (from..end).rev().chain(end..versions.len()).find_map(name)
     }
 
-    /// No minimum is owed for a month in which nothing was agreed.
+    /// Returns the terms that apply in `month`. No minimum is owed for a month without a rate card.
     pub(crate) fn terms(&self, month: Month) -> Terms {
         match self.card_name(month) {
             Some((_, true)) if self.invoice(month).is_some_and(|invoice| invoice.is_final) => Terms::Final,
@@ -220,7 +221,7 @@ impl<'a> Account<'a> {
         }
     }
 
-    /// The month's card, in its newest version.
+    /// Returns the latest version of the month's rate card.
     pub(crate) fn prices(&self, month: Month) -> Result<Prices<'a>, ApiError> {
         let Some((name, _)) = self.card_name(month) else {
             let message = format!(
@@ -232,7 +233,8 @@ impl<'a> Account<'a> {
         read(name, self.books.facts().card(name))
     }
 
-    /// The version that billed the month, or that billed the next where it was passed over. Of an open month, the newest.
+    /// Returns the rate card version that billed `month`, or that billed the next month if `month` was skipped. For an
+    /// open month, returns the latest version.
     pub(crate) fn billed_prices(&self, month: Month) -> Result<Prices<'a>, ApiError> {
         match self.invoices.range(month..).next() {
             Some((of, one))
@@ -251,7 +253,7 @@ impl<'a> Account<'a> {
         )
     }
 
-    /// Whether a day of a tenant is the organisation's.
+    /// Whether the tenant belonged to the organisation on `day`.
     pub(crate) fn has(&self, tenant: TenantId, day: Day) -> bool {
         self.books.facts().owner(tenant, day) == Some(self.id)
     }
@@ -273,7 +275,8 @@ impl<'a> Account<'a> {
         })
     }
 
-    /// A tenant's name and labels as they are, or as they were when it left. The organisation's own share has the organisation's.
+    /// Returns a tenant's current name and labels, or those from when it left. The organisation's own share gets the
+    /// organisation's labels.
     pub(crate) fn describe(&self, id: TenantId) -> v1::InvoiceTenant {
         let tenants = self.tenants.get_or_init(|| {
             let mut tenants = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! How much of a budget is spent, and what the month will cost if it goes on so.
+//! Computes a budget's spending to date and its forecast for the month.
 
 use meridian_ledger::Books;
 use meridian_rating::{Amount, Currency, Day, Decimal, Month, parse_amount, scaled};
@@ -10,13 +10,13 @@ use crate::line::Line;
 use crate::month;
 use crate::past::Past;
 
-/// Those of a budget that names none.
+/// Alert thresholds, in percent, for a budget that specifies none.
 const THRESHOLDS: [u32; 2] = [80, 100];
-/// Less than a day says nothing of a month.
+/// A forecast needs at least one day of usage.
 const FORECAST_NEEDS_MS: u64 = 86_400_000;
 
-/// The present month as it is known, sealed or not, less its credit notes. Adjustments for other months are not of this one.
-/// Where the month cannot be rated, nothing is told as spent.
+/// Returns a budget's status for the current month, sealed or not, net of credit notes. Adjustments for other months
+/// are excluded. If the month cannot be rated, no spending is reported.
 pub fn standing(
     books: &Books,
     organisation_id: u64,
@@ -76,7 +76,7 @@ fn spending(
     let mut used = account.used(month);
     let spent = cost(&used)?;
 
-    // It is usage that goes on, not cost: a minimum, an allowance or a credit is there once.
+    // Extrapolate usage rather than cost, because a minimum, an allowance or a credit applies only once.
     let passed = now.0.saturating_sub(month.start().max(account.since()).0);
     if passed < FORECAST_NEEDS_MS {
         return Ok((prices.card.currency(), spent, None));

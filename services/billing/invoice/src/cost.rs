@@ -1,4 +1,4 @@
-//! A month's invoices, split up. However they are split, the rows sum to the same cents.
+//! Breaks down a month's cost by a dimension or label. The rows of every breakdown sum to the same total, to the cent.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use crate::past;
 
 const DIMENSIONS: &str = "organisation, tenant, stream, region, principal, meter, day";
 
-/// So many labels are named in an error, and so many organisations as left out.
+/// Maximum number of labels listed in an error, and of organisations listed as omitted.
 const NAMED: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,7 +26,8 @@ enum By<'a> {
     Tenant,
     Meter,
     Label(&'a str),
-    /// These are not in invoices: a tenant's share of a line is split by what it used.
+    /// Invoices do not record this dimension or the following ones, so a tenant's share of a line is split by its
+    /// usage.
     Stream,
     Region,
     Principal,
@@ -43,7 +44,7 @@ impl<'a> By<'a> {
             "region" => Self::Region,
             "principal" => Self::Principal,
             "day" => Self::Day,
-            // With the prefix, a label may be called as one of those.
+            // The prefix lets a label have the same name as a built-in dimension.
             key => Self::Label(key.strip_prefix("label:").unwrap_or(key)),
         }
     }
@@ -51,10 +52,11 @@ impl<'a> By<'a> {
 
 type Rows = BTreeMap<(Currency, String), Amount>;
 
-/// What a month costs the organisations that `sees` allows: their sealed invoices less credit notes, or their drafts.
+/// Returns a month's cost for the organisations that `is_visible` allows: their sealed invoices net of credit notes, or
+/// their drafts.
 ///
 /// # Errors
-/// The organisation that is named is not there, or nobody has the label.
+/// The requested organisation does not exist, or no organisation or tenant has the label.
 pub fn cost(
     books: &Books,
     request: &v1::GetCostRequest,
@@ -134,7 +136,8 @@ pub fn cost(
     Ok(answer)
 }
 
-/// What a billed month costs beyond its invoice, in words: an adjustment is of the month that bills it.
+/// Describes the cost recorded for a month after it was sealed. Such an adjustment counts towards the month that bills
+/// it.
 fn came_later(account: &Account, month: Month) -> Vec<String> {
     let (name, mut told) = (account.name(), Vec::new());
     let Some(last) = account.last_billed().filter(|last| month <= *last) else { return told };
@@ -173,17 +176,17 @@ fn add(
 ) -> Result<(), ApiError> {
     let (currency, month): (Currency, Month) = (field(&document.currency)?, field(&document.month)?);
     let mut book = |key: &str, amount| *rows.entry((currency, key.to_owned())).or_default() += amount;
-    // Notes are taken off before anything is split, so that what is given back in full leaves no cent in any row.
+    // Subtract credit notes before splitting, so that a fully credited line leaves no rounding remainder in any row.
     let lines = lines_left(account, document)?;
     if by == By::Organisation {
         book(&document.organisation, lines.iter().map(Line::amount).sum());
         return Ok(());
     }
-    // So that its currency has a total where it has no line.
+    // Ensures that the currency has a total even if the invoice has no lines.
     book("", Amount::ZERO);
     let tenants: BTreeMap<u32, _> = document.tenants.iter().map(|tenant| (tenant.id, tenant)).collect();
     for Line { subject, shares, .. } in lines {
-        // An adjustment is of no day of this month.
+        // An adjustment belongs to no day of this month.
         let is_split = subject.meter().is_some() && (by != By::Day || subject.month() == month);
         let prices = account.billed_prices(subject.month()).ok().filter(|_| is_split);
         for (id, share) in shares {
@@ -211,7 +214,8 @@ fn add(
     Ok(())
 }
 
-/// What a tenant used of a line, by key. Streams and principals are known by month, so theirs is that of the whole month.
+/// Returns a tenant's usage on a line, by group key. Usage by stream and principal is recorded per month, so it covers
+/// the whole month.
 fn weights(
     account: &Account,
     tenant: TenantId,
@@ -227,7 +231,7 @@ fn weights(
     };
     if let By::Stream | By::Principal = by {
         let (facts, month) = (account.books.facts(), subject.month());
-        // Those of days that are another organisation's, or nobody's, would be among them.
+        // The monthly detail would include days on which the tenant belonged to another organisation, or to none.
         let daily = account.books.days(tenant, month);
         let is_used = |day: &Day| daily.iter().any(|row| row.days[day.index()] > 0);
         if month.days().filter(is_used).any(|day| !account.has(tenant, day)) {

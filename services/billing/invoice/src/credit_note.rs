@@ -1,4 +1,5 @@
-//! Credit notes: what is given back of a sealed invoice, never more than is left of it, or of a month that it bills.
+//! Creates credit notes. A note never exceeds the remaining amount of its sealed invoice, or of any month that the
+//! invoice bills.
 
 use std::collections::BTreeMap;
 
@@ -13,17 +14,17 @@ use crate::document::{self, seal};
 use crate::left::MonthsLeft;
 use crate::line::{Line, Share, amount, field};
 
-/// The most characters of a reason.
 const MAX_REASON: usize = 1_000;
 
 fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::InvalidArgument, message)
 }
 
-/// The note that is asked for, sealed and without a number; or, with its number, the one that the same request has made before.
+/// Returns the requested credit note, sealed but not yet numbered. If the same request has already created a note,
+/// returns that note with its number.
 ///
 /// # Errors
-/// There is no such invoice or line, or the amount is not between 0 and what is left.
+/// The invoice or line does not exist, or the amount is not between 0 and the remaining amount.
 pub fn credit_note(
     books: &Books,
     request: &v1::CreateCreditNoteRequest,
@@ -51,13 +52,13 @@ pub fn credit_note(
     Ok(seal(left.note(books, request.line, asked.unwrap_or(most), &request.reason)?, at, false))
 }
 
-/// A note again from what it says was asked, unsealed.
+/// Recomputes a credit note, unsealed, from the request that it records.
 pub(crate) fn again(books: &Books, note: &v1::Invoice) -> Result<v1::Invoice, ApiError> {
     let left = Left::of(books, &note.corrects)?;
     left.note(books, note.corrects_line, -amount(left.currency, &note.total)?, &note.reason)
 }
 
-/// An invoice's lines less its notes' corrections.
+/// Returns an invoice's lines net of its credit notes.
 pub(crate) fn lines_left(account: &Account, invoice: &v1::Invoice) -> Result<Vec<Line>, ApiError> {
     let (currency, mut lines) = (field(&invoice.currency)?, Line::read_all(invoice)?);
     let notes = account.credit_notes().filter(|note| note.corrects == invoice.number);
@@ -69,7 +70,7 @@ pub(crate) fn lines_left(account: &Account, invoice: &v1::Invoice) -> Result<Vec
     Ok(lines)
 }
 
-/// An invoice less its notes.
+/// An invoice net of its credit notes.
 struct Left<'a> {
     invoice: &'a v1::Invoice,
     notes: Vec<&'a v1::Invoice>,
@@ -93,7 +94,8 @@ impl<'a> Left<'a> {
         Ok(Self { invoice, notes, currency, lines, months: MonthsLeft::of(&account)? })
     }
 
-    /// The lines that a note for that line, or with 0 for the whole, takes from: by month, each month with what can be given back of it.
+    /// Returns the lines that a note for `line` can credit, grouped by month, with each month's limit. Line 0 means the
+    /// whole invoice.
     fn sources(&self, line: u32) -> Vec<(Amount, Vec<usize>)> {
         let mut months: BTreeMap<Month, Vec<usize>> = BTreeMap::new();
         for (at, one) in self.lines.iter().enumerate() {
@@ -108,7 +110,7 @@ impl<'a> Left<'a> {
         months.into_iter().map(with_room).collect()
     }
 
-    /// Each line's part of a note.
+    /// Splits the requested amount across the invoice's lines.
     fn parts(&self, line: u32, asked: Amount) -> Vec<Amount> {
         let (sources, mut parts) = (self.sources(line), vec![Amount::ZERO; self.lines.len()]);
         let of_months = split(-asked, &Vec::from_iter(sources.iter().map(|(room, _)| room.weight())));
@@ -119,7 +121,7 @@ impl<'a> Left<'a> {
         parts
     }
 
-    /// Whether a note of so much can take back every line as it stands.
+    /// Whether a note of this amount can cancel the remainder of every line.
     fn is_ended_by(&self, asked: Amount) -> bool {
         let mut months: BTreeMap<Month, Amount> = BTreeMap::new();
         self.lines.iter().for_each(|one| *months.entry(one.subject.month()).or_default() += one.amount());
@@ -127,7 +129,8 @@ impl<'a> Left<'a> {
             && months.into_iter().all(|(month, billed)| billed <= self.months.get(month, self.currency))
     }
 
-    /// What can be given back of that line, or with 0 of the whole. What credits have paid is not given back.
+    /// Returns the amount that can be credited on `line`, or on the whole invoice for line 0. Amounts paid by credits
+    /// are not refunded.
     fn most(&self, line: u32) -> Result<Amount, ApiError> {
         let whole: Amount = self.lines.iter().map(Line::amount).sum();
         if line > 0 {
@@ -152,7 +155,8 @@ impl<'a> Left<'a> {
         }
 
         let parts = self.parts(line, asked);
-        // What ends the invoice, or a line, takes back each share as it stands: those below 0 too, which have no weight.
+        // A note that cancels the invoice or a line reverses each share exactly, including negative shares, which have
+        // no weight.
         let ends_all = self.is_ended_by(asked);
         let mut lines = Vec::new();
         for ((left, billed), part) in self.lines.iter().zip(&invoice.lines).zip(parts) {

@@ -1,4 +1,4 @@
-//! What invoices and credit notes have in common: numbered lines, sums that follow from them, and the digest.
+//! Code shared by invoices and credit notes: line numbers, totals and the digest.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use meridian_wire::{ApiError, Message as _, Reason, v1};
 
 use crate::line::Line;
 
-/// Gives it its lines, each as numbers and as it is written, with their total and the tenants that have a share.
+/// Numbers the lines and adds them to the invoice, with the total and each tenant's amount. Each line is given in
+/// numeric and in wire form.
 pub(crate) fn fill(
     invoice: &mut v1::Invoice,
     currency: Currency,
@@ -35,20 +36,20 @@ pub(crate) fn fill(
     Ok(())
 }
 
-/// Gives a draft its time and its digest. The catalog gives the number.
+/// Sets a draft's sealing time and digest. The catalog assigns the number.
 pub fn seal(draft: v1::Invoice, at: Timestamp, early: bool) -> v1::Invoice {
     let mut sealed = v1::Invoice { sealed_at_ms: at.0, early, ..draft };
     sealed.digest = digest(&sealed);
     sealed
 }
 
-/// Of its protobuf, in which fields come by their numbers and labels by their keys.
+/// Hashes the invoice's protobuf encoding, in which fields are ordered by number and labels by key.
 pub(crate) fn digest(invoice: &v1::Invoice) -> String {
     let content = v1::Invoice { number: String::new(), digest: String::new(), ..invoice.clone() };
     blake3::hash(&content.encode_to_vec()).to_string()
 }
 
-/// Without lines and tenants, for lists.
+/// Returns the invoice without its lines and tenants, for listings.
 pub fn summary(invoice: &v1::Invoice) -> v1::Invoice {
     v1::Invoice { lines: Vec::new(), tenants: Vec::new(), ..invoice.clone() }
 }

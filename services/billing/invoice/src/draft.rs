@@ -1,4 +1,4 @@
-//! An organisation's invoice for a month, and whether it is the one to seal next.
+//! Drafts an organisation's invoice for a month, and checks whether that month can be sealed next.
 
 use meridian_ledger::Books;
 use meridian_rating::{Amount, Item, Month, Terms};
@@ -11,10 +11,11 @@ use crate::line::Line;
 use crate::past::{self, Past};
 use crate::{document, month};
 
-/// The invoice as it would be sealed now: the month's lines, then adjustments for billed months.
+/// Returns the invoice as it would be sealed now: the month's lines, then adjustments for billed months.
 ///
 /// # Errors
-/// The organisation was not there in that month, has no card that prices its usage, or has the month billed.
+/// The organisation did not exist in that month, has no rate card that prices its usage, or has already been billed for
+/// the month.
 pub fn draft(books: &Books, organisation_id: u64, month: Month) -> Result<v1::Invoice, ApiError> {
     of(&Account::new(books, organisation_id)?, month)
 }
@@ -85,10 +86,10 @@ fn check_open(account: &Account, month: Month) -> Result<(), ApiError> {
     Err(ApiError::new(Reason::MonthSealed, message))
 }
 
-/// Whether that month may be sealed, as far as the organisation's other months go. One that has nothing to bill may be passed over.
+/// Checks that sealing `month` keeps the organisation's months in order. A month with nothing to bill may be skipped.
 ///
 /// # Errors
-/// MONTH_SEALED: it is billed, or a later one is. MONTH_OPEN: an earlier one is not.
+/// MONTH_SEALED if this month or a later one is billed. MONTH_OPEN if an earlier one is not.
 pub fn is_due(books: &Books, organisation_id: u64, month: Month) -> Result<(), ApiError> {
     let account = Account::new(books, organisation_id)?;
     check_open(&account, month)?;
@@ -105,10 +106,10 @@ pub fn is_due(books: &Books, organisation_id: u64, month: Month) -> Result<(), A
     Err(ApiError::new(Reason::MonthOpen, message).with("month", earlier))
 }
 
-/// The sealed invoice or credit note that is named, or the draft of a month that has none.
+/// Returns the referenced invoice or credit note, or a draft if the month has no invoice.
 ///
 /// # Errors
-/// There is none, or it cannot be drafted.
+/// The document does not exist, or the month cannot be drafted.
 pub fn find(books: &Books, named: &v1::InvoiceRef, present: Month) -> Result<v1::Invoice, ApiError> {
     if !named.number.is_empty() {
         return account::sealed(books, &named.number).cloned();
@@ -120,7 +121,8 @@ pub fn find(books: &Books, named: &v1::InvoiceRef, present: Month) -> Result<v1:
     account.invoice(month).cloned().map_or_else(|| of(&account, month), Ok)
 }
 
-/// The id of the organisation that [`find`] takes a name for, and that its errors tell of. It may be a deleted one of that name.
+/// Returns the id of the organisation that [`find`] resolves a name to, and that its errors describe. The organisation
+/// may be deleted.
 pub fn whose(books: &Books, named: &v1::InvoiceRef, present: Month) -> Option<u64> {
     meant(books, named, present).ok().map(|(account, _)| account.id)
 }
@@ -139,13 +141,14 @@ fn meant<'a>(
     Ok((Account::named(books, &named.organisation, month)?, month))
 }
 
-/// The months whose invoices would still ask for or give back something, or whose usage cannot be rated. What is left of a billed month
-/// goes on the invoice of the month after the last billed one, which may be after `present`.
+/// Returns the months whose invoices would still charge or refund something, or whose usage cannot be rated. The
+/// remainder of a billed month goes on the invoice that follows the last billed month, which may be after
+/// `current_month`.
 pub fn unbilled(books: &Books, organisation_id: u64, present: Month) -> Vec<Month> {
     let Ok(account) = Account::new(books, organisation_id) else { return Vec::new() };
     let mut month = account.last_billed().map_or(account.first, Month::next);
     let (last, mut months) = (present.max(month), Vec::new());
-    // To take its card away does not settle what it owes.
+    // Removing an organisation's rate card does not cancel what it owes.
     if account.prices(month).is_err()
         && past::owed(&account, month, |_| true).is_ok_and(|owed| !owed.is_empty())
     {
@@ -183,7 +186,7 @@ fn open_commitment(account: &Account, month: Month) -> Option<String> {
     Some(format!("{} {} of commitment {name:?}", card.currency().write(amount), card.currency()))
 }
 
-/// Whether an organisation can be deleted without a loss.
+/// Checks that an organisation can be deleted without leaving cost unbilled.
 ///
 /// # Errors
 /// MONTH_OPEN, with the steps that bill the rest.

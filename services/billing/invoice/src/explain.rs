@@ -1,4 +1,4 @@
-//! From a line of an invoice down to the frames that it comes from. One page of them is kept, however many there are.
+//! Traces an invoice line back to the usage frames that it comes from. Only one page of frames is held in memory.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +12,17 @@ use crate::account::{self, Account};
 use crate::line::{Line, field};
 use crate::paging::Page;
 
-/// Watches the stream being folded to an invoice's cut.
+/// Collects the frames of one line while the ledger is replayed up to the invoice's cut.
 #[derive(Debug)]
 pub struct Explanation {
     line: v1::InvoiceLine,
     meter: Option<Meter>,
     regions: Vec<RegionId>,
-    /// The days that are on the line, of each tenant that has a share.
+    /// The days that the line covers, for each tenant that has a share.
     days: BTreeMap<TenantId, Vec<Day>>,
-    /// Of an adjustment: the frames before these were billed by earlier invoices.
+    /// For an adjustment, the offsets before which frames were billed by earlier invoices.
     billed: BTreeMap<Origin, Offset>,
-    /// What each tenant's share has, and frames have not explained yet.
+    /// The quantity in each tenant's share that no frame has accounted for yet.
     unexplained: BTreeMap<TenantId, i128>,
     page: Page,
     kept: Vec<Added>,
@@ -31,7 +31,7 @@ pub struct Explanation {
 }
 
 impl Explanation {
-    /// For the line that is asked for. The books reach at least to the invoice's cut.
+    /// Starts tracing the requested line. The ledger must reach at least the invoice's cut.
     ///
     /// # Errors
     /// The invoice has no such line.
@@ -46,7 +46,7 @@ impl Explanation {
         let subject = &line.subject;
         let meter = subject.meter().filter(|_| line.unit.is_some());
 
-        // A draft's card may have changed since.
+        // A draft's rate card may have changed since the draft was computed.
         let drafted = books.facts().card_version(&invoice.rate_card, invoice.rate_card_version);
         let card = match drafted
             .and_then(|version| version.card.as_deref().ok())
@@ -85,7 +85,7 @@ impl Explanation {
         })
     }
 
-    /// Takes what the books tell while they fold.
+    /// Handles an entry that the ledger reports during the replay.
     pub fn note(&mut self, booked: Booked) {
         if let Booked::Added(added) = booked
             && self.billed.get(&added.frame.origin).is_none_or(|end| added.frame.offset >= *end)
@@ -107,14 +107,14 @@ impl Explanation {
         }
     }
 
-    /// Whether it is on the page.
+    /// Counts a row, and returns whether it is on the requested page.
     fn count_row(&mut self, counted: i128) -> bool {
         self.counted = self.counted.saturating_add(counted);
         self.count += 1;
         self.page.0.contains(&(self.count - 1))
     }
 
-    /// With the books as they are at the cut.
+    /// Builds the response. The ledger must be at the invoice's cut.
     pub fn finish(mut self, books: &Books) -> v1::ListLineFramesResponse {
         books.accruing(&mut |booked| {
             if let Booked::Added(added) = booked {
@@ -134,7 +134,8 @@ impl Explanation {
         };
         let mut frames: Vec<_> = self.kept.iter().map(frame).collect();
 
-        // Only an adjustment can have what no frame adds. For another line it is left to show as a sum that is not the line's.
+        // Only an adjustment can include usage that no frame adds. On other lines, the difference stays visible as a
+        // sum that does not match.
         let unexplained = std::mem::take(&mut self.unexplained);
         let is_adjustment = self.line.kind() == Kind::Adjustment;
         for (tenant, counted) in unexplained.into_iter().filter(|(_, left)| *left != 0 && is_adjustment) {

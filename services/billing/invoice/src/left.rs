@@ -1,5 +1,5 @@
-//! What is left of each month: what invoices have billed for it, less what adjustments and credit notes have given back. Neither of
-//! those may take it below 0, whichever comes first.
+//! Tracks each month's net billed amount: invoices minus refunds from adjustments and credit notes. Neither kind of
+//! refund may take it below 0, whichever comes first.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ impl MonthsLeft {
         self.0.get(&(month, currency)).copied().unwrap_or_default().max(Amount::ZERO)
     }
 
-    /// Takes from adjustments what credit notes have given back already. Their quantities stay.
+    /// Reduces refunding adjustments by the amount that credit notes have already refunded. Quantities are unchanged.
     pub(crate) fn limit(&self, adjustments: &mut Vec<(Currency, Line)>) {
         let mut months: BTreeMap<(Month, Currency), Vec<&mut Line>> = BTreeMap::new();
         for (currency, line) in adjustments.iter_mut() {

@@ -1,7 +1,7 @@
-//! Invoices and costs from the ledger, and their files: pure.
+//! Computes invoices, credit notes and cost reports from the ledger, and renders them as files.
 //!
-//! Flows in: the books, as folded from the stream system/usage. Flows out: drafts, credit notes, costs and files. Must never use what is
-//! not in the books, or come to other bytes for the same cut, in any later release either: sealed invoices are computed again.
+//! Results depend only on the ledger, which is built from the stream `system/usage`. The same cut must produce the same
+//! bytes in every later release too, because sealed invoices are recomputed.
 
 mod account;
 mod budget;

@@ -1,4 +1,5 @@
-//! A line of an invoice as numbers, and how it is written and read again. What is written here is in digests: no word may change.
+//! The numeric form of an invoice line, and its conversion to and from the wire form. The generated text is covered by
+//! invoice digests, so its wording must never change.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -9,10 +10,10 @@ use meridian_types::TenantId;
 use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, Reason, v1};
 
-/// Who has the share that is the organisation's own.
+/// The tenant id for a share that belongs to the organisation itself.
 pub(crate) const NO_TENANT: TenantId = TenantId(0);
 
-/// What a line is for. An adjustment or a correction has that of the line which it changes.
+/// The item and date range that a line bills. An adjustment or correction has the subject of the line that it amends.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Subject {
     pub(crate) item: Item,
@@ -34,7 +35,7 @@ pub(crate) struct Line {
     pub(crate) shares: BTreeMap<TenantId, Share>,
 }
 
-/// A field of an invoice that this program has written.
+/// Parses a field of an invoice that Meridian wrote.
 pub(crate) fn field<T: FromStr<Err: Display>>(text: &str) -> Result<T, ApiError> {
     text.parse().map_err(unreadable)
 }
@@ -59,7 +60,7 @@ impl Subject {
         (self.first..=self.last).contains(&day)
     }
 
-    /// Whether it is for that meter in that region, by the card that rates its month.
+    /// Whether the line bills `meter` in `region`, given the rate card of its month.
     pub(crate) fn takes(&self, meter: Meter, region: &str, card: &Card) -> bool {
         match &self.item {
             Item::Usage(ours, Some(named)) => *ours == meter && named == region,
@@ -122,7 +123,7 @@ impl Line {
         self.shares.values().fold(0, |sum, share| sum.saturating_add(share.counted))
     }
 
-    /// Adds another's shares, `sign` times.
+    /// Adds the shares of `other`, multiplied by `sign`.
     pub(crate) fn add(&mut self, other: &Self, sign: i128) {
         for (tenant, theirs) in &other.shares {
             let share = self.shares.entry(*tenant).or_default();
@@ -131,7 +132,7 @@ impl Line {
         }
     }
 
-    /// So much in its unit; empty where it has none.
+    /// Formats `counted` in the line's unit. Empty if the line has no unit.
     pub(crate) fn quantity(&self, counted: i128) -> String {
         let Some(unit) = self.unit else { return String::new() };
         let size = unit.quantity(counted.unsigned_abs(), self.subject.month());
@@ -152,13 +153,13 @@ impl Line {
         })
     }
 
-    /// All of an invoice, in its order.
+    /// Parses all lines of an invoice, in order.
     pub(crate) fn read_all(invoice: &v1::Invoice) -> Result<Vec<Self>, ApiError> {
         let currency = field(&invoice.currency)?;
         invoice.lines.iter().map(|line| Self::read(line, currency)).collect()
     }
 
-    /// Without its number.
+    /// Converts to the wire form, leaving the line number unset.
     pub(crate) fn write(&self, kind: Kind, currency: Currency) -> v1::InvoiceLine {
         let counted = |counted: i128| self.unit.map(|_| counted.to_string()).unwrap_or_default();
         let share = |(tenant, share): (&TenantId, &Share)| v1::InvoiceShare {

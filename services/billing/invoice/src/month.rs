@@ -1,4 +1,4 @@
-//! One month of one organisation by one card: its lines, and each tenant's share of them.
+//! Rates one month of an organisation with one rate card, producing invoice lines and each tenant's share of them.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ use meridian_types::TenantId;
 use crate::account::Used;
 use crate::line::{Line, NO_TENANT, Share, Subject};
 
-/// Usage is shared by what each tenant used of it; a minimum, a commitment and credits by what each owes before them.
+/// Usage lines are split in proportion to each tenant's usage. Minimums, commitments and credits are split in
+/// proportion to what each tenant owes from the preceding lines.
 pub(crate) fn lines(
     card: &Card,
     month: Month,

@@ -7,11 +7,11 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::line::{Line, amount, field};
 
-/// The opening balance for a cluster that continues after these invoices of an organisation. It includes the organisation's own opening
-/// balance, and has no invoice numbers. `None`: nothing was ever invoiced.
+/// Computes the opening balance for a cluster that continues after these invoices. It includes the organisation's own
+/// opening balance and has no invoice numbers. `None` if nothing was ever invoiced.
 ///
 /// # Errors
-/// An invoice cannot be read.
+/// Fails if an invoice cannot be parsed.
 pub fn opening_balance<'a>(
     organisation: &v1::Organisation,
     invoices: impl IntoIterator<Item = &'a v1::Invoice>,
@@ -51,7 +51,7 @@ pub fn opening_balance<'a>(
 /// Checks that invoices can be computed from an opening balance.
 ///
 /// # Errors
-/// INVALID_ARGUMENT.
+/// INVALID_ARGUMENT if a month, currency or amount cannot be parsed.
 pub fn check_opening_balance(balance: &v1::OpeningBalance) -> Result<(), ApiError> {
     let message = "invalid opening_balance: expected months like 2026-03, currency codes like EUR, and amounts like 12.50";
     read(balance).map(drop).map_err(|_| ApiError::new(Reason::InvalidArgument, message))

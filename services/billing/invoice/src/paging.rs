@@ -1,4 +1,4 @@
-//! Which rows of a long answer are asked for. A token is the number of the first.
+//! Pagination of long responses. A page token is the index of the page's first row.
 
 use std::ops::Range;
 
@@ -20,7 +20,7 @@ impl Page {
         Ok(Self(first..first.saturating_add(size)))
     }
 
-    /// Of the next page, where there are so many rows. Empty: this is the last.
+    /// Returns the token of the next page, given the total row count. Empty on the last page.
     pub(crate) fn next_token(&self, rows: usize) -> String {
         if self.0.end < rows { self.0.end.to_string() } else { String::new() }
     }

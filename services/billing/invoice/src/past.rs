@@ -1,7 +1,7 @@
-//! What the months before one leave for it: credits that are taken, what is spent of a commitment, and adjustments.
+//! Computes what earlier months carry into an invoice: credits used, commitment spend and adjustments.
 //!
-//! Each month is rated again as it is known now, and compared with all that invoices have billed for it. So whenever months are sealed,
-//! and however late usage comes, invoices sum to what they would have been had all been known.
+//! Each month is re-rated with the usage known now and compared with everything invoiced for it. The invoices therefore
+//! sum to the same total regardless of when months are sealed or how late usage arrives.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +14,19 @@ use crate::line::{Line, Share, Subject, field};
 use crate::month;
 use crate::opening_balance::read as read_balance;
 
-/// Lines by their month, and by what they are for.
+/// Invoiced lines by month, then by currency and subject.
 pub(crate) type Billed = BTreeMap<Month, BTreeMap<(Currency, Subject), Line>>;
 
 pub(crate) struct Past {
     pub(crate) carried: Carried,
-    /// What billed months still owe, in their order.
+    /// The adjustments due for months that are already billed, in month order.
     pub(crate) adjustments: Vec<(Currency, Line)>,
-    /// Months after the last billed one that need an invoice, each with what keeps it from being rated.
+    /// Months after the last billed one that need an invoice, each with the error that prevents rating it, if any.
     pub(crate) open: Vec<(Month, Option<ApiError>)>,
 }
 
-/// What an organisation's invoices have billed. Credit notes are left out: what they forgive is not asked for again.
+/// Sums the lines of an organisation's invoices. Credit notes are excluded, so that credited amounts are not billed
+/// again.
 pub(crate) fn billed(account: &Account) -> Result<Billed, ApiError> {
     let mut billed = Billed::new();
     for invoice in account.invoices() {
@@ -41,7 +42,7 @@ pub(crate) fn billed(account: &Account) -> Result<Billed, ApiError> {
     Ok(billed)
 }
 
-/// What no invoice has billed yet of these months before `end`, by currency.
+/// Returns the pending adjustments for the selected months before `end`, summed by currency.
 pub(crate) fn owed(
     account: &Account,
     end: Month,
@@ -78,7 +79,7 @@ impl Past {
         Ok(past)
     }
 
-    /// Takes the adjustments that go on an invoice in that currency.
+    /// Removes and returns the adjustments in `currency`.
     pub(crate) fn take(&mut self, currency: Currency) -> Vec<Line> {
         self.adjustments.extract_if(.., |(theirs, _)| *theirs == currency).map(|(_, line)| line).collect()
     }
@@ -101,12 +102,13 @@ impl Past {
         mut billed: BTreeMap<(Currency, Subject), Line>,
     ) -> Result<(), ApiError> {
         let used = account.used(month);
-        // A month that was passed over had nothing to bill, no minimum either.
+        // A month that was skipped had nothing to bill, so no minimum applies.
         let terms = if account.invoice(month).is_some() { account.terms(month) } else { Terms::UsageOnly };
         if terms == Terms::UsageOnly && used.is_empty() && billed.is_empty() {
             return Ok(());
         }
-        // A version never changes. Where it lacks a day that has usage now, only a later one can have it.
+        // Card versions are immutable. If the billed version does not cover a day that now has usage, fall back to a
+        // later one.
         let mut prices = account.billed_prices(month)?;
         let mut rated = month::lines(prices.card, month, &used, terms, &mut self.carried);
         for later in [month, end] {

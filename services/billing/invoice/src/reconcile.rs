@@ -1,4 +1,4 @@
-//! The check `invoices`: the log's usage of a month against what invoices bill for it.
+//! The `invoices` reconciliation check, which compares a month's logged usage with what was invoiced for it.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +14,18 @@ use crate::month;
 use crate::past::{self, Past};
 
 const CHECK: &str = "invoices";
-/// As many as an answer has.
+/// The maximum number of differences in a response.
 const DIFFERENCES: usize = 1_000;
 
-/// What the log has, and what invoices have.
+/// A quantity according to the usage log, and according to invoices.
 type Sides = (i128, i128);
 
 fn difference(tenant: String, message: String, alarm: bool) -> v1::UsageDifference {
     v1::UsageDifference { check: CHECK.to_owned(), tenant, message, alarm, ..Default::default() }
 }
 
-/// Adds a sum for each meter, over the organisations that have prices, and what does not agree. A month that is open counts with its
-/// draft. It is an alarm where no invoice will mend a difference by itself.
+/// Adds per-meter sums and any differences to `response`, covering the organisations that have a rate card. An open
+/// month is compared with its draft. A difference is an alarm if no later invoice will correct it automatically.
 pub fn reconcile(books: &Books, month: Month, answer: &mut v1::GetReconciliationResponse) {
     let (mut sums, found) = (BTreeMap::new(), &mut answer.differences);
     for account in Account::all(books).filter(|account| account.was_there(month)) {

@@ -1,4 +1,4 @@
-//! A sealed invoice computed again, and where the two differ.
+//! Recomputes a sealed invoice and reports how the result differs.
 
 use meridian_ledger::Books;
 use meridian_types::Timestamp;
@@ -8,7 +8,7 @@ use crate::document::{digest, seal};
 use crate::line::field;
 use crate::{credit_note, draft};
 
-/// Computes an invoice or a credit note from books that are folded to its cut.
+/// Recomputes an invoice or credit note. `ledger` must hold exactly the frames up to the invoice's cut.
 pub fn replay(books: &Books, sealed: &v1::Invoice) -> v1::CheckInvoiceResponse {
     let mut answer = v1::CheckInvoiceResponse {
         number: sealed.number.clone(),

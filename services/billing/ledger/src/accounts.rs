@@ -1,6 +1,6 @@
-//! A region's usage by tenant: days, which are kept for ever, and windows until they are sealed.
+//! A region's usage by tenant. Daily totals are retained for ever, and per-window totals until the window is sealed.
 //!
-//! Must never tell of a window twice: what comes for a sealed one is an adjustment.
+//! A window is never reported twice: usage that arrives for a sealed window becomes an adjustment.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,18 +13,18 @@ use crate::posting::{Posting, merged};
 use crate::sums::{Flow, Level, Ramp, Sums, entry, signed};
 use crate::time::{LEAP, SECOND, Windows, after};
 
-/// How many of a month's adjustments are kept to be shown. All count.
+/// The maximum number of adjustments per month retained for display. All adjustments count towards usage.
 const SHOWN_ADJUSTMENTS: usize = 10_000;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Account {
-    /// After all changes, by [`Level`].
+    /// The current levels, indexed by [`Level`].
     levels: [i128; 2],
-    /// Those on which something happened.
+    /// The sums for each day that had activity.
     days: Vec<(Day, Sums)>,
 }
 
-/// What a tenant has used of a meter between two times of one day.
+/// A tenant's usage of one meter over an interval within one day.
 struct Span {
     tenant: TenantId,
     meter: Meter,
@@ -34,7 +34,8 @@ struct Span {
 }
 
 impl Span {
-    /// Flows were added by the frames that told them; levels are added as time goes by.
+    /// Returns the event for a level meter, which accrues over time. `None` for flows, which were added by the frames
+    /// that reported them.
     fn added(&self, frame: FrameAt, source: impl Fn(u64) -> Source) -> Option<Booked> {
         Level::METERS.contains(&self.meter).then(|| {
             Booked::Added(Added {
@@ -53,14 +54,14 @@ impl Span {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Accounts {
-    /// As the first seal says.
+    /// The window length, taken from the first seal.
     pub windows: Option<Windows>,
-    /// Windows that end by then have been told. It never goes back.
+    /// Windows that end by this time have been sealed and reported. Never decreases.
     pub sealed: Timestamp,
-    /// The latest change of a level.
+    /// The time of the latest level change.
     changed_at: Timestamp,
     tenants: IdMap<TenantId, Account>,
-    /// By a time within their window: before the first seal its length is not known.
+    /// Unsealed usage, keyed by any time within its window, because the window length is unknown before the first seal.
     open: BTreeMap<Timestamp, IdMap<TenantId, Sums>>,
     pub adjustments: BTreeMap<Month, VecDeque<Adjusted>>,
 }
@@ -139,7 +140,8 @@ impl Accounts {
         shown.push_back(adjusted);
     }
 
-    /// Seals the windows that end by `through`, a [`LEAP`] of them at most. Says whether there were any.
+    /// Seals the windows that end by `through`, advancing by at most [`MAX_CLOCK_JUMP_MS`]. Returns whether any window
+    /// was sealed.
     pub fn seal(&mut self, frame: FrameAt, through: Timestamp, watcher: &mut Watcher<'_>) -> bool {
         let through = self.open_from().map_or(through, |from| through.min(after(from, LEAP)));
         let through = self.windows.unwrap_or_default().of(through);
@@ -165,14 +167,14 @@ impl Accounts {
         true
     }
 
-    /// Tells the levels that were held after the sealed windows.
+    /// Reports the level usage accrued since the last sealed window.
     pub fn accruing(&self, frame: FrameAt, horizon: Timestamp, watcher: &mut dyn FnMut(Booked)) {
         self.spans(horizon, &mut |span| {
             span.added(frame, |seconds| Source::Accruing { seconds }).into_iter().for_each(&mut *watcher);
         });
     }
 
-    /// When the first window begins that is open, and may have usage.
+    /// Returns the start of the first open window that may have usage.
     fn open_from(&self) -> Option<Timestamp> {
         if self.sealed.0 > 0 {
             return (!self.tenants.is_empty()).then_some(self.sealed);
@@ -180,13 +182,14 @@ impl Accounts {
         self.open.keys().next().map(|first| self.windows.unwrap_or_default().of(*first))
     }
 
-    /// Until when levels are counted, where it is `now`: no change lies between that and the end of its month.
+    /// Returns the time up to which levels are counted at `now`. No level change lies between that time and the end of
+    /// its month.
     pub fn horizon(&self, now: Timestamp) -> Timestamp {
         let furthest = Month::of(after(self.open_from().unwrap_or(now), LEAP)).end();
         now.max(self.sealed).max(self.changed_at).min(furthest)
     }
 
-    /// Goes through the open windows until `end`, by time, tenant and meter.
+    /// Visits the usage of the open windows up to `end`, ordered by time, tenant and meter.
     fn spans(&self, end: Timestamp, tell: &mut dyn FnMut(Span)) {
         let Some(mut from) = self.open_from() else { return };
         let windows = self.windows.unwrap_or_default();
@@ -218,7 +221,7 @@ impl Accounts {
         self.tenants.keys().copied()
     }
 
-    /// A tenant's days of a month, in the order of [`Meter::ALL`].
+    /// Returns a tenant's usage on each day of `month`, per meter in the order of [`Meter::ALL`].
     pub fn month(&self, tenant: TenantId, month: Month, horizon: Timestamp) -> Option<[[Counted; 31]; 6]> {
         let account = self.tenants.get(&tenant)?;
         let since = &account.days[account.days.partition_point(|(day, _)| day.month() < month)..];

@@ -1,4 +1,4 @@
-//! What the books tell a watcher while they fold: the same for every reader of the stream.
+//! The events that the ledger emits while applying frames. Every reader of the stream sees the same events.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,91 +9,81 @@ use meridian_wire::v1;
 
 use crate::facts::Facts;
 
-/// Something that a frame has done to the books.
+/// An effect of a frame on the ledger.
 ///
-/// There are two views of the same usage. All [`Added`], with what [`Books::accruing`](crate::Books::accruing) tells, sum to the days'
-/// usage. All [`Sealed`] and [`Adjusted`] do so once the windows are sealed. Nothing of 0 is told.
+/// The events give two views of the same usage. All [`UsageAdded`] events, including those from
+/// [`Ledger::report_accruing`](crate::Ledger::report_accruing), sum to the daily usage. So do all [`SealedUsage`] and
+/// [`Adjustment`] events once the windows are sealed. Zero amounts are not emitted.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Booked {
-    /// For who explains a sum.
+    /// Usage was added to a day. Used to explain a total.
     Added(Added),
-    /// For who passes usage on.
+    /// A window's usage is final. Used to export usage.
     Sealed(Sealed),
-    /// For the same.
+    /// Usage was recorded outside its window. Used to export usage.
     Adjusted(Adjusted),
-    /// An invoice or a credit note was sealed. Its number names it.
+    /// An invoice or credit note was sealed. Its number identifies it.
     Invoice(Arc<v1::Invoice>),
 }
 
-/// Where a frame is in system/usage. The origin's region is that of all its usage.
+/// The position of a frame in `system/usage`. All of the frame's usage belongs to the origin's region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FrameAt {
-    /// Its lane.
     pub origin: Origin,
-    /// Its offset.
     pub offset: Offset,
 }
 
-/// What a frame adds to a day.
+/// Usage that a frame adds to a day.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Added {
-    /// The frame.
     pub frame: FrameAt,
-    /// Who has used it.
     pub tenant: TenantId,
-    /// `None`: it is of all the tenant's streams, or of none.
+    /// `None` if the usage covers all of the tenant's streams or belongs to no stream.
     pub stream: Option<StreamId>,
-    /// What was used.
     pub meter: Meter,
-    /// When the window begins that it is of.
+    /// The start of the window that the usage belongs to.
     pub window: Timestamp,
-    /// The day that it counts for.
+    /// The day that the usage counts towards.
     pub day: Day,
-    /// Below 0 where less was stored than a sealed window says.
+    /// Negative if less was stored than a sealed window reported.
     pub counted: i128,
-    /// What it is.
     pub source: Source,
 }
 
-/// What in a frame usage comes from.
+/// The part of a frame that usage comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     /// A row of a gateway's report.
     Report {
-        /// Whose.
         node: NodeId,
-        /// Of which of its starts.
+        /// The boot of the node that sent the report.
         boot: Boot,
-        /// Which of its reports.
+        /// The report's sequence number within that boot.
         number: u64,
     },
-    /// A lane has grown.
+    /// Events were appended to a lane.
     Lane {
-        /// Who wrote it.
         origin: Origin,
-        /// Of which partition.
         partition: Partition,
-        /// The first offset that is new.
+        /// The first new offset.
         from: Offset,
-        /// The first that is not there.
+        /// The end offset, exclusive.
         end: Offset,
     },
-    /// Bytes or streams were held, in windows that the frame seals.
+    /// Bytes or streams were stored during windows that the frame seals.
     Held {
-        /// For how long.
         seconds: u64,
     },
-    /// The same in windows that are open. The frame is the region's last.
+    /// Bytes or streams were stored during windows that are still open. Attributed to the region's last frame.
     Accruing {
-        /// For how long so far.
         seconds: u64,
     },
-    /// What was held in sealed windows was more or less than they say.
+    /// The amount stored during sealed windows differs from what they reported.
     Correction,
 }
 
 impl Source {
-    /// For people, as "partition 3 of us, offsets 120 to 179".
+    /// Returns a readable description, such as "partition 3 of us, offsets 120 to 179".
     pub fn describe(self, facts: &Facts) -> String {
         match self {
             Self::Report { node, boot, number } => format!("report {number} of node {node}, boot {boot}"),
@@ -109,75 +99,68 @@ impl Source {
     }
 }
 
-/// What a tenant has used in a window that is sealed now. Windows of one day in which nothing changed, and that one frame seals, come
-/// as one.
+/// A tenant's usage in a newly sealed window. Windows of one day that have no changes and are sealed by the same frame
+/// are merged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sealed {
-    /// Where.
     pub region: RegionId,
-    /// Who.
     pub tenant: TenantId,
-    /// What.
     pub meter: Meter,
-    /// When the window begins.
+    /// The start of the window.
     pub from: Timestamp,
-    /// When it ends, on the same day or at its end.
+    /// The end of the window, no later than the end of the same day.
     pub until: Timestamp,
-    /// How much.
     pub counted: Counted,
 }
 
 impl Sealed {
-    /// Names it for every reader alike.
+    /// Returns an id that is the same for every reader.
     pub fn id(&self) -> String {
         format!("window-{}-{}-{}-{}", self.region, self.from.0, self.tenant, self.meter)
     }
 }
 
-/// Usage that is in no window's figure, and counts for its day all the same.
+/// Usage that counts towards its day but is not part of any window's total.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Adjusted {
-    /// The frame that told of it.
+    /// The frame that reported the usage.
     pub frame: FrameAt,
-    /// Who has used it.
     pub tenant: TenantId,
-    /// What.
     pub meter: Meter,
-    /// When the window begins that it is for: the first of its day, where it is for several.
+    /// The start of the window being adjusted. If there are several, the first one of the day.
     pub window: Timestamp,
-    /// When the window begins in which it was booked.
+    /// The start of the window in which the adjustment was recorded.
     pub booked: Timestamp,
-    /// Below 0 where less was used.
+    /// Negative if the adjustment reduces usage.
     pub counted: i128,
-    /// Why it is not in its window.
     pub reason: AdjustmentReason,
 }
 
 impl Adjusted {
-    /// Names it for every reader alike.
+    /// Returns an id that is the same for every reader.
     pub fn id(&self) -> String {
         let FrameAt { origin, offset } = self.frame;
         format!("adjustment-{origin}-{offset}-{}-{}-{}", Day::of(self.window), self.tenant, self.meter)
     }
 }
 
-/// Why usage is an adjustment.
+/// The reason that usage was recorded as an adjustment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdjustmentReason {
-    /// Its window was sealed when it came.
+    /// The usage arrived after its window was sealed.
     Late,
-    /// The same, and it is of the time before the region was restored.
+    /// The usage arrived late and dates from before the region was restored.
     AfterRestore,
-    /// It claimed a time that has not come. It is booked at the present.
+    /// The usage had a future timestamp and is recorded at the current time.
     ClockAhead,
-    /// It claimed a time that is more than a year ago. It is booked at the present.
+    /// The usage had a timestamp more than a year old and is recorded at the current time.
     ClockBehind,
-    /// Its window was sealed while most clocks were ahead.
+    /// The usage's window was sealed while most clocks were ahead.
     SealedAhead,
 }
 
 impl AdjustmentReason {
-    /// For people.
+    /// Returns a readable label.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Late => "late",
@@ -195,7 +178,7 @@ impl fmt::Display for AdjustmentReason {
     }
 }
 
-/// Who is told, if anybody is. What nobody hears is not computed.
+/// An optional event callback. Events are not computed if there is none.
 pub(crate) struct Watcher<'a>(pub Option<&'a mut dyn FnMut(Booked)>);
 
 impl Watcher<'_> {

@@ -1,4 +1,5 @@
-//! The fold of system/usage. Each region's lanes are folded by themselves and by ids, so the books are a function of their cut.
+//! The usage ledger, built by applying the frames of `system/usage`. Each region's lanes are applied independently and
+//! by id, so the ledger is a function of its cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,46 +12,42 @@ use crate::booked::{Booked, FrameAt, Watcher};
 use crate::facts::Facts;
 use crate::region::Region;
 
-/// An incarnation's lane has grown after the next was begun.
+/// A frame arrived on an incarnation's lane after a later incarnation's lane had started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "usage frames from origin {origin} arrived after frames from origin {later}: replay the frames in \
  ascending order of origin"
 )]
 pub struct OutOfOrder {
-    /// The lane that has grown.
+    /// The origin of the rejected frame.
     pub origin: Origin,
-    /// The one that was begun.
+    /// The later origin that had already started.
     pub later: Origin,
 }
 
-/// What a tenant has used of a meter in a region, on each day of a month.
+/// A tenant's usage of one meter in one region, for each day of a month.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DailyUsage {
-    /// Where.
     pub region: RegionId,
-    /// What.
     pub meter: Meter,
-    /// By [`Day::index`](meridian_rating::Day::index).
+    /// Indexed by [`Day::index`](meridian_rating::Day::index).
     pub days: [Counted; 31],
 }
 
-/// A part of what a tenant has used in a month.
+/// One row of the breakdown of a tenant's monthly usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DetailedUsage<'a> {
-    /// Where.
     pub region: RegionId,
-    /// `None`: it is of no stream, or the month is too long ago.
+    /// `None` if the usage belongs to no stream, or the month is too old to have details.
     pub stream: Option<StreamId>,
-    /// `None`: it is nobody's.
+    /// `None` if the usage is not attributed to a principal.
     pub principal: Option<&'a str>,
-    /// What.
     pub meter: Meter,
-    /// How much: above 0.
+    /// Always greater than 0.
     pub counted: Counted,
 }
 
-/// What a beginning of system/usage adds up to. Usage includes that of windows that are open.
+/// The aggregate of a prefix of `system/usage`. Includes the usage of open windows.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Books {
     next: BTreeMap<Origin, Offset>,
@@ -59,18 +56,19 @@ pub struct Books {
 }
 
 impl Books {
-    /// Folds an event in. An offset that the books have changes nothing; a value that they cannot read is a difference.
+    /// Applies an event. An offset that was already applied is ignored, and an undecodable value is recorded as a
+    /// difference.
     ///
     /// # Errors
-    /// [`OutOfOrder`], and the books are as they were.
+    /// [`OutOfOrderError`], leaving the ledger unchanged.
     pub fn apply(&mut self, origin: Origin, offset: Offset, value: &[u8]) -> Result<(), OutOfOrder> {
         self.fold(FrameAt { origin, offset }, value, &mut Watcher(None))
     }
 
-    /// As [`Books::apply`], and tells what the frame does.
+    /// Like [`Ledger::apply`], but reports the frame's effects to `watcher`.
     ///
     /// # Errors
-    /// [`OutOfOrder`], and nothing was told.
+    /// [`OutOfOrderError`], in which case `watcher` is not called.
     pub fn apply_watched(
         &mut self,
         origin: Origin,
@@ -109,14 +107,15 @@ impl Books {
         Ok(())
     }
 
-    /// Tells, as [`Booked::Added`], the storage and streams of windows that are open: they grow with time, and no frame has added them yet.
+    /// Reports the storage and stream usage of open windows as [`LedgerEvent::Added`]. This usage accrues over time,
+    /// and no frame has added it yet.
     pub fn accruing(&self, watcher: &mut dyn FnMut(Booked)) {
         for region in self.regions.values() {
             region.accruing(watcher);
         }
     }
 
-    /// How much has been folded.
+    /// Returns the end offset applied so far on each lane.
     pub fn cut(&self) -> v1::UsageCut {
         let lane = |(origin, end): (&Origin, &Offset)| v1::UsageCutLane {
             origin: Some((*origin).into()),
@@ -125,33 +124,34 @@ impl Books {
         v1::UsageCut { lanes: self.next.iter().map(lane).collect() }
     }
 
-    /// The first offset of a lane that has not been folded.
+    /// Returns the first offset of a lane that has not been applied.
     pub fn next(&self, origin: Origin) -> Offset {
         self.next.get(&origin).copied().unwrap_or_default()
     }
 
-    /// What the catalog has decided.
+    /// Returns the billing facts recorded by the catalog.
     pub fn facts(&self) -> &Facts {
         &self.facts
     }
 
-    /// The region's windows that end by then are sealed. 0: none is.
+    /// Returns the time through which the region's windows are sealed, or 0 if none is.
     pub fn watermark(&self, region: RegionId) -> Timestamp {
         self.regions.get(&region).map(Region::watermark).unwrap_or_default()
     }
 
-    /// The lowest watermark of all regions, also of one that has no nodes any more: facts do not tell of nodes.
+    /// Returns the lowest watermark of all regions. Regions without nodes are included, because facts do not cover
+    /// nodes.
     pub fn sealed_through(&self) -> Timestamp {
         let regions = self.facts.regions().map(|(id, _)| id).chain(self.regions.keys().copied());
         regions.map(|region| self.watermark(region)).min().unwrap_or_default()
     }
 
-    /// Every tenant that has ever used something.
+    /// Returns every tenant that has ever had usage.
     pub fn tenants(&self) -> BTreeSet<TenantId> {
         self.regions.values().flat_map(|region| region.accounts.tenants()).collect()
     }
 
-    /// A tenant's month, by region and meter. What is 0 on all days is left out.
+    /// Returns a tenant's usage in `month` by region and meter, omitting rows that are 0 on every day.
     pub fn days(&self, tenant: TenantId, month: Month) -> Vec<DailyUsage> {
         let mut rows = Vec::new();
         for (&region, books) in &self.regions {
@@ -163,7 +163,7 @@ impl Books {
         rows
     }
 
-    /// The same month by region, stream, principal and meter. It has the same sums.
+    /// Returns a tenant's usage in `month` by region, stream, principal and meter. The totals match `daily_usage`.
     pub fn detail(&self, tenant: TenantId, month: Month) -> Vec<DetailedUsage<'_>> {
         let mut rows = Vec::new();
         for (&region, books) in &self.regions {
@@ -184,12 +184,12 @@ impl Books {
         rows
     }
 
-    /// What the region keeps of a tenant's streams, by its last readings.
+    /// Returns the bytes that `region` stores for a tenant, according to its latest readings.
     pub fn stored_bytes(&self, tenant: TenantId, region: RegionId) -> u64 {
         self.regions.get(&region).map_or(0, |region| region.accounts.stored_bytes(tenant))
     }
 
-    /// What all regions have fetched of a tenant's streams in a month.
+    /// Returns the bytes of a tenant's streams that all regions fetched in `month`.
     pub fn transferred(&self, tenant: TenantId, month: Month) -> Counted {
         self.regions.values().map(|region| region.accounts.transferred(tenant, month)).sum()
     }

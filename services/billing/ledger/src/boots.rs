@@ -1,4 +1,4 @@
-//! Which reports of a region's nodes have been counted, and which are missing.
+//! Tracks which usage reports of a region's nodes have been counted and which are missing.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use meridian_wire::v1;
 use crate::differences::{Check, Difference};
 use crate::time::{MINUTE, after, spelled};
 
-/// For how long a number may be missing before that is a difference.
+/// How long a report may be missing before it counts as a difference.
 const PATIENCE: u64 = 10 * MINUTE;
 
-/// A set of numbers from 1, as the first and the last of each run.
+/// A set of positive integers, stored as the first and last number of each run.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Numbers(BTreeMap<u64, u64>);
 
@@ -20,7 +20,7 @@ impl Numbers {
         self.0.range(..=number).next_back().is_some_and(|(_, last)| *last >= number)
     }
 
-    /// Adds one that is above 0, and is not there.
+    /// Inserts `number`, which must be positive and not yet in the set.
     fn add(&mut self, number: u64) {
         let last = number.checked_add(1).and_then(|next| self.0.remove(&next)).unwrap_or(number);
         match self.0.range_mut(..number).next_back() {
@@ -48,30 +48,30 @@ impl Numbers {
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Reports {
     numbers: Numbers,
-    /// By the highest of them.
+    /// The time covered by the highest-numbered report.
     through: Timestamp,
     last: bool,
-    /// Since when a number is missing, and whether a restore explains that.
+    /// The time since which a report has been missing, and whether a restore explains it.
     gap: Option<(Timestamp, bool)>,
-    /// A window was sealed without them, and none has come since.
+    /// Whether a window was sealed without this boot's reports and none has arrived since.
     missed: bool,
 }
 
-/// What a boot's first report says of the time before it.
+/// How a report relates to the node's earlier reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrival {
-    /// Nothing new: the boot is known, or the one before it has told all.
+    /// The boot is already known, or the previous boot sent its final report.
     Seamless,
     /// The node has never reported.
     NewNode,
-    /// The boot before has not said that it stops.
+    /// The previous boot ended without a final report.
     AfterKill,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Boots {
     boots: BTreeMap<(NodeId, Boot), Reports>,
-    /// Boot, number and clock of each node's newest report, whether or not its time was believed.
+    /// The boot, number and clock of each node's newest report, even if its time was not trusted.
     clocks: BTreeMap<NodeId, (u64, u64, Timestamp)>,
 }
 
@@ -81,7 +81,7 @@ impl Boots {
         *newest = (*newest).max((report.boot, report.number, Timestamp(report.at_ms)));
     }
 
-    /// Notes a report whose number is above 0. `None`: it has been counted before.
+    /// Records a report, whose number must be positive. Returns `None` for a duplicate.
     pub fn count(
         &mut self,
         report: &v1::NodeCounts,
@@ -106,13 +106,13 @@ impl Boots {
             reports.through = through;
         }
         reports.last |= report.last;
-        // An old gap explains no new difference.
+        // An old gap must not excuse a new difference.
         reports.missed &= reports.gap.is_some();
         reports.gap = reports.numbers.first_missing().map(|_| reports.gap.unwrap_or((now, restored)));
         Some(arrival)
     }
 
-    /// Whether windows through that time lack reports of a boot that no earlier seal has lacked, or a number is missing.
+    /// Marks the boots that have a gap or have not reported up to `through`. Returns whether any was newly marked.
     pub fn misses(&mut self, through: Timestamp) -> bool {
         let mut any = false;
         for reports in self.boots.values_mut() {
@@ -127,7 +127,7 @@ impl Boots {
         self.boots.range((node, Boot(0))..=(node, Boot(u64::MAX))).next_back().map(|(_, reports)| reports)
     }
 
-    /// The node has nothing more to say of the time before this.
+    /// Returns the time up to which the node has reported all its usage.
     pub fn through(&self, node: NodeId) -> Timestamp {
         self.newest(node).map(|reports| reports.through).unwrap_or_default()
     }
@@ -136,12 +136,12 @@ impl Boots {
         self.newest(node).is_some_and(|reports| reports.last)
     }
 
-    /// What the node's clock said in its newest report.
+    /// Returns the node's clock as of its newest report.
     pub fn clock(&self, node: NodeId) -> Option<Timestamp> {
         self.clocks.get(&node).map(|(_, _, clock)| *clock)
     }
 
-    /// What is missing now. It is gone from here when it comes.
+    /// Emits a difference for reports that are currently missing. It is no longer emitted once they arrive.
     pub fn differences(&self, now: Timestamp, watermark: Timestamp, tell: &mut dyn FnMut(Difference)) {
         for (&(node, boot), reports) in &self.boots {
             let is_over = self.newest(node).is_some_and(|newest| !std::ptr::eq(newest, reports));

@@ -1,7 +1,8 @@
-//! What the leader of a region's lane of system/usage writes there: facts, the lives of streams, and seals.
+//! Decides which frames the leader of a region's `system/usage` lane writes: facts, stream creations and deletions, and
+//! seals.
 //!
-//! Flows in: the books, what the region has, and the time. Flows out: frames. What has been written is read from the books, so a frame
-//! whose publish failed is made again, and one that is there twice does no harm. Must never seal by its own clock alone.
+//! Progress is read back from the ledger, so a frame whose publish failed is produced again, and duplicates are
+//! harmless. A window is never sealed based on the local clock alone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,35 +17,35 @@ use crate::facts::Facts;
 use crate::region::Region;
 use crate::time::{AHEAD, DAY, MINUTE, SECOND, Windows, after, before};
 
-/// Of facts in a frame. One that is larger has a frame of its own.
+/// The size limit for the facts in one frame. A larger fact gets its own frame.
 const FRAME_BYTES: usize = 200_000;
-/// A life takes 35 bytes at most.
+/// Each stream lifecycle record takes at most 35 bytes.
 const FRAME_LIVES: usize = 5_000;
-/// Of each kind. The rest follows with the next step.
+/// The limit per frame kind. The remainder is written in the next step.
 const STEP_FRAMES: usize = 16;
 
-/// What the clerk's node knows of its region and of the catalog.
+/// The local node's view of its region and the catalog.
 #[derive(Clone, Debug, Default)]
 pub struct ClerkView {
-    /// The node itself.
+    /// The local node.
     pub node: NodeId,
-    /// The region, as it writes now.
+    /// The region's current origin.
     pub origin: Origin,
-    /// As the catalog has it.
+    /// The metering settings from the catalog.
     pub metering: v1::Metering,
-    /// The region's nodes: all that are to report.
+    /// The region's nodes, all of which are expected to report.
     pub nodes: Vec<NodeId>,
-    /// The shards that the region holds, its own and copies: all that are to be read.
+    /// The region's own and mirrored shards, all of which are expected to send readings.
     pub shards: Vec<ShardId>,
-    /// The facts that the catalog has not forgotten, by number.
+    /// The facts that the catalog still retains, ordered by number.
     pub outbox: Vec<Arc<v1::BillingFact>>,
     /// The number of the catalog's last fact.
     pub last_fact: u64,
-    /// For how long this clerk has been one, by a clock that nobody sets.
+    /// The monotonic time since this writer started.
     pub elapsed: Duration,
 }
 
-/// What a node's clock said, and when the clerk learnt that.
+/// A node's reported clock, and the time at which the writer saw it.
 #[derive(Clone, Copy, Debug)]
 struct Heard {
     reported: Timestamp,
@@ -52,23 +53,24 @@ struct Heard {
     elapsed: u64,
 }
 
-/// The clerk of one leadership.
+/// Produces a region's usage frames for one term of leadership.
 #[derive(Clone, Debug, Default)]
 pub struct Clerk {
     clocks: BTreeMap<NodeId, Heard>,
-    /// The present of the step before, and when that was.
+    /// The estimated present and the elapsed time at the previous step.
     stepped: Option<(Timestamp, u64)>,
-    /// Since when the present has gone on without a jump.
+    /// The elapsed time at which the estimated present last jumped.
     steady_since: u64,
 }
 
 impl Clerk {
-    /// What is to be published now, in this order. `books` hold all that is committed of the region's own lane.
+    /// Returns the frames to publish now, in order. `ledger` must include everything committed to the region's own
+    /// lane.
     pub fn step(&mut self, books: &Books, view: &ClerkView, now: Timestamp) -> Vec<v1::UsageFrame> {
         let unwritten = Region::default();
         let region = books.regions.get(&view.origin.region).unwrap_or(&unwritten);
         let seal = self.seal(region, view, now);
-        // The seal goes first: it tells the present by which the times of lives are judged.
+        // The seal goes first, because it carries the present time against which stream lifecycle times are checked.
         let has_present = seal.is_some() || region.told_present().is_some();
         let mut frames: Vec<Frame> = seal.map(Frame::Seal).into_iter().collect();
         frames.extend(facts(books.facts(), &view.outbox).into_iter().map(Frame::Facts));
@@ -95,11 +97,12 @@ impl Clerk {
         let shards = view.shards.iter().map(|shard| region.shard_through(*shard)).min().unwrap_or(present);
         let shards = if region.lives_through < view.last_fact { Timestamp(0) } else { shards };
         let mut through = nodes.min(shards).min(present);
-        // Grace is counted from when this clerk could hear them: after an outage all have something to tell.
+        // The grace period starts when this writer could first receive reports, because every node has a backlog after
+        // an outage.
         if elapsed.saturating_sub(self.steady_since) >= windows.grace() {
             through = through.max(before(present, windows.grace()));
         } else if region.watermark().0 > 0 && through > after(region.watermark(), DAY) {
-            // Clocks that are wrong for a moment are not to seal months.
+            // A brief clock error must not seal whole months.
             through = region.watermark();
         }
         let through = windows.of(through);
@@ -117,7 +120,8 @@ impl Clerk {
         })
     }
 
-    /// The time that most of the nodes' clocks have reached. `None` while that is in doubt, for a grace at most.
+    /// Returns the time that a majority of node clocks have reached. Returns `None` while that is uncertain, for at
+    /// most one grace period.
     fn present(
         &mut self,
         region: &Region,
@@ -130,7 +134,7 @@ impl Clerk {
         let mut clocks = vec![now.max(Timestamp(view.metering.since_ms))];
         for &node in view.nodes.iter().filter(|node| **node != view.node) {
             let Some(reported) = region.boots.clock(node) else { continue };
-            // A report from before this clerk may be a window old. The last seal is younger then.
+            // A report that predates this writer may be a window old, in which case the last seal is more recent.
             let clock = reported.max(region.told_present().unwrap_or_default());
             let heard = self.clocks.entry(node).or_insert(Heard { reported, clock, elapsed });
             if heard.reported != reported {
@@ -140,13 +144,14 @@ impl Clerk {
         }
         clocks.sort_unstable();
         let present = clocks[(clocks.len() - 1) / 2];
-        // Where its own clock is far ahead of theirs, the region may have been down, and their new reports are on the way.
+        // If the local clock is far ahead of the others, the region may have been down and fresh reports may be in
+        // flight.
         let is_sure = 2 * clocks.len() > view.nodes.len() && now <= after(present, AHEAD);
         (is_sure || elapsed >= windows.grace()).then_some(present)
     }
 }
 
-/// The facts that no lane has brought to this region.
+/// Packs the facts that have not reached this region on any lane into frames.
 fn facts(known: &Facts, outbox: &[Arc<v1::BillingFact>]) -> Vec<v1::BillingFacts> {
     let mut frames: Vec<v1::BillingFacts> = Vec::new();
     let mut bytes = 0;
@@ -166,7 +171,8 @@ fn facts(known: &Facts, outbox: &[Arc<v1::BillingFact>]) -> Vec<v1::BillingFacts
     frames
 }
 
-/// The lives of the facts after `told`. A region has no stream before it is there itself.
+/// Packs the stream creations and deletions of the facts after `written_through` into frames. Times are clamped to the
+/// region's creation.
 fn lives(facts: &Facts, view: &ClerkView, told: u64) -> Vec<v1::StreamLives> {
     let Some(since) = facts.region_since(view.origin.region).filter(|_| facts.through() > told) else {
         return Vec::new();
@@ -174,7 +180,8 @@ fn lives(facts: &Facts, view: &ClerkView, told: u64) -> Vec<v1::StreamLives> {
     let (mut rest, mut after_fact, mut frames) = (facts.lives_after(told), told, Vec::new());
     loop {
         let (chunk, later) = rest.split_at(rest.len().min(FRAME_LIVES));
-        // A tenant's deletion may end more lives than a frame holds. That fact is through with the last of them.
+        // Deleting a tenant may delete more streams than fit in a frame. That fact is complete only with the last of
+        // them.
         let through_fact = later.first().map_or(facts.through(), |(fact, _)| fact - 1);
         let lives = chunk.iter().map(|(_, life)| v1::StreamLife { at_ms: life.at_ms.max(since.0), ..*life });
         frames.push(v1::StreamLives { after_fact, through_fact, lives: lives.collect() });

@@ -1,7 +1,7 @@
-//! A region's copies of lanes, against what their origins have read of them.
+//! Compares a region's mirrored lanes with the readings of their origins.
 //!
-//! It is computed when asked, from the marks of both, so it does not depend on which was folded first. A copy that is behind is no
-//! difference: its bytes are under way.
+//! The check runs on demand from the marks of both sides, so it does not depend on the order in which frames were
+//! applied. A lagging mirror is not a difference, because its bytes are still in transit.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::lane::{LaneMarks, PATIENCE};
 use crate::region::Region;
 use crate::time::after;
 
-/// Tells each lane whose copy in `region` does not agree with its origin.
+/// Emits a difference for each lane whose mirror in `region` disagrees with its origin.
 pub(crate) fn compare(
     regions: &BTreeMap<RegionId, Region>,
     region: &Region,

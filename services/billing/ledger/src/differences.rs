@@ -1,20 +1,20 @@
-//! Where counts do not agree: by ids, until somebody asks.
+//! Discrepancies between usage counts. They are stored with ids, which are resolved to names when queried.
 
 use std::collections::VecDeque;
 
 use meridian_types::{NodeId, StreamId, TenantId, Timestamp};
 
-/// How many a region keeps of those that were found while folding.
+/// The number of differences that a region retains from applying frames.
 const KEPT: usize = 10_000;
 
-/// What was compared.
+/// The reconciliation check that found a difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Check {
-    /// What gateways counted, with the log.
+    /// Compares gateway counts with the log.
     Gateways,
-    /// A lane with its copies.
+    /// Compares a lane with its mirrors.
     Regions,
-    /// The frames that are there, with those that should be.
+    /// Compares the frames received with those expected.
     Reports,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct Difference {
     pub stream: Option<(TenantId, StreamId)>,
     pub node: Option<NodeId>,
     pub message: String,
-    /// Nothing explains it.
+    /// Whether the difference has no known explanation.
     pub alarm: bool,
 }
 
@@ -49,7 +49,7 @@ impl Difference {
     }
 }
 
-/// The newest that were found, the oldest first.
+/// The most recent differences, oldest first.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Differences(VecDeque<Difference>);
 

@@ -1,4 +1,5 @@
-//! What the catalog has decided, with its history. Facts hold in the order of their numbers, whichever lane brings them.
+//! The history of the billing facts recorded by the catalog. Facts are applied in number order, whichever lane delivers
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,28 +11,28 @@ use meridian_wire::v1::billing_fact::Fact;
 
 use crate::organisations::{OrganisationHistory, Organisations};
 
-/// A rate card in one of its versions.
+/// One version of a rate card.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CardVersion {
-    /// As the catalog has it.
+    /// The card as stored in the catalog.
     pub row: v1::RateCard,
-    /// Its prices. An error: this release cannot read it.
+    /// The parsed card, or an error if this release cannot read it.
     pub card: Result<Arc<Card>, CardError>,
 }
 
-/// Names, organisations, rate cards and invoices. Nothing that was deleted is forgotten.
+/// Names, organisations, rate cards and invoices, including deleted ones.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Facts {
     through: u64,
-    /// Those that came before an earlier one.
+    /// Facts that arrived out of order and wait for an earlier one.
     waiting: BTreeMap<u64, v1::BillingFact>,
     metering: Option<v1::Metering>,
-    /// With the time since when each is metered.
+    /// Each region's name and the time at which its metering started.
     regions: BTreeMap<RegionId, (String, Timestamp)>,
     tenants: BTreeMap<TenantId, String>,
     streams: BTreeMap<StreamId, String>,
     living: BTreeSet<(TenantId, StreamId)>,
-    /// Each with the number of its fact, rising.
+    /// Stream creations and deletions, each with its fact number, in ascending order.
     lives: Vec<(u64, v1::StreamLife)>,
     organisations: Organisations,
     cards: BTreeMap<String, Vec<CardVersion>>,
@@ -41,77 +42,77 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// The number of the last fact that holds. All before it do too.
+    /// Returns the number of the last applied fact. All earlier facts are applied too.
     pub fn through(&self) -> u64 {
         self.through
     }
 
-    /// Since when usage is metered, and in which windows.
+    /// Returns the metering start time and window length.
     pub fn metering(&self) -> Option<&v1::Metering> {
         self.metering.as_ref()
     }
 
-    /// All regions, by id.
+    /// Returns all regions, ordered by id.
     pub fn regions(&self) -> impl Iterator<Item = (RegionId, &str)> {
         self.regions.iter().map(|(id, (name, _))| (*id, name.as_str()))
     }
 
-    /// A region's name.
     pub fn region_name(&self, region: RegionId) -> Option<&str> {
         self.regions.get(&region).map(|(name, _)| name.as_str())
     }
 
-    /// A tenant's name. One that was deleted shares it with one that was made later.
+    /// Returns a tenant's name. A deleted tenant may share its name with a newer one.
     pub fn tenant_name(&self, tenant: TenantId) -> Option<&str> {
         self.tenants.get(&tenant).map(String::as_str)
     }
 
-    /// A stream's name, within its tenant.
+    /// Returns a stream's name, without the tenant prefix.
     pub fn stream_name(&self, stream: StreamId) -> Option<&str> {
         self.streams.get(&stream).map(String::as_str)
     }
 
-    /// A region's name, or `#ID` while no fact names it.
+    /// Returns a region's name, or `#ID` if it is not known yet.
     pub fn region_label(&self, region: RegionId) -> String {
         self.region_name(region).map_or_else(|| format!("#{region}"), str::to_owned)
     }
 
-    /// The same of a tenant.
+    /// Returns a tenant's name, or `#ID` if it is not known yet.
     pub fn tenant_label(&self, tenant: TenantId) -> String {
         self.tenant_name(tenant).map_or_else(|| format!("#{tenant}"), str::to_owned)
     }
 
-    /// The same of a stream.
+    /// Returns a stream's name, or `#ID` if it is not known yet.
     pub fn stream_label(&self, stream: StreamId) -> String {
         self.stream_name(stream).map_or_else(|| format!("#{stream}"), str::to_owned)
     }
 
-    /// All organisations that there have been, by id.
+    /// Returns all organisations, including deleted ones, ordered by id.
     pub fn organisations(&self) -> impl Iterator<Item = &OrganisationHistory> {
         self.organisations.by_id.values()
     }
 
-    /// An organisation, also one that was deleted.
+    /// Returns an organisation, even if it was deleted.
     pub fn organisation(&self, id: u64) -> Option<&OrganisationHistory> {
         self.organisations.by_id.get(&id)
     }
 
-    /// The newest organisation of that name, also if it was deleted.
+    /// Returns the newest organisation called `name`, even if it was deleted.
     pub fn organisation_named(&self, name: &str) -> Option<&OrganisationHistory> {
         self.organisation(*self.organisations.by_name.get(name)?)
     }
 
-    /// The id of the organisation that had the tenant last on that day, unless an earlier one sealed an invoice while it had the day.
+    /// Returns the id of the organisation that last owned the tenant on `day`, unless an earlier owner has already
+    /// sealed an invoice covering that day.
     pub fn owner(&self, tenant: TenantId, day: Day) -> Option<u64> {
         self.organisations.owner(tenant, day)
     }
 
-    /// The newest version of a rate card, also of one that was deleted.
+    /// Returns the newest version of a rate card, even if the card was deleted.
     pub fn card(&self, name: &str) -> Option<&CardVersion> {
         self.cards.get(name)?.last()
     }
 
-    /// A rate card as it was.
+    /// Returns a specific version of a rate card.
     pub fn card_version(&self, name: &str, version: u64) -> Option<&CardVersion> {
         self.cards.get(name)?.iter().rev().find(|card| card.row.version == version)
     }
@@ -121,7 +122,7 @@ impl Facts {
         &self.invoices
     }
 
-    /// Those of one organisation, in the same order.
+    /// Returns one organisation's invoices and credit notes, in the order in which they were sealed.
     pub fn invoices_of(&self, organisation: u64) -> &[Arc<v1::Invoice>] {
         self.invoices_by_organisation.get(&organisation).map_or(&[], Vec::as_slice)
     }
@@ -131,7 +132,7 @@ impl Facts {
         self.invoices.get(*self.invoice_by_number.get(number)?)
     }
 
-    /// Whether a fact has been read, though it may wait for an earlier one.
+    /// Whether a fact has been received, even if it is still pending.
     pub(crate) fn has(&self, number: u64) -> bool {
         number <= self.through || self.waiting.contains_key(&number)
     }
@@ -140,7 +141,7 @@ impl Facts {
         self.regions.get(&region).map(|(_, since)| *since)
     }
 
-    /// The streams that were made or deleted after a fact, each with the number of its own.
+    /// Returns the stream creations and deletions after fact `number`, each with its own fact number.
     pub(crate) fn lives_after(&self, number: u64) -> &[(u64, v1::StreamLife)] {
         &self.lives[self.lives.partition_point(|(fact, _)| *fact <= number)..]
     }
@@ -151,7 +152,7 @@ impl Facts {
         }
         while let Some(next) = self.waiting.remove(&(self.through + 1)) {
             self.through += 1;
-            // A kind that this release does not know has its number all the same.
+            // A fact of a kind unknown to this release still uses up its number.
             if let Some(fact) = next.fact {
                 self.hold(Timestamp(next.at_ms), fact);
             }

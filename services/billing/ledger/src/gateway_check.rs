@@ -1,11 +1,11 @@
-//! What gateways have counted of a stream's ingress, against what its lanes hold.
+//! Compares the ingress that gateways counted for a stream with the bytes in its lanes.
 //!
-//! The two are told at other times, so they are compared in rounds: what one side had said by a round, the other must have said by the
-//! next, which comes only when all have reported through a time after the first. What is found is allowed for from then on, and so is
-//! said once.
+//! The two sides report at different times, so they are compared in rounds: bytes that one side reported by a round
+//! must be reported by the other side by the next. That round starts only when everyone has reported through a time
+//! after the first. A difference is tolerated once found, so it is reported only once.
 //!
-//! While a stream is published to, a difference smaller than a round's bytes hides behind them, and may show long after its cause. So
-//! an excuse leaves a pardon with the stream: the most that can hide there.
+//! While a stream receives events, a difference smaller than one round's bytes is masked and may surface long after its
+//! cause. An exemption therefore leaves the stream an allowance for the most that could be masked.
 
 use meridian_rating::Counted;
 use meridian_types::{StreamId, TenantId, Timestamp};
@@ -13,30 +13,31 @@ use meridian_types::{StreamId, TenantId, Timestamp};
 use crate::differences::{Check, Difference, Differences};
 use crate::time::{MINUTE, after};
 
-/// Longer than a batch takes from its commit to its answer, and than clocks differ.
+/// Exceeds both the delay between a batch's commit and its response, and the expected clock skew.
 const MARGIN: u64 = 2 * MINUTE;
-/// What happens before a round is in its sums or in those of the next, and is judged a round later.
+/// An event before a round appears in the totals of that round or the next, and is evaluated one round later.
 const EXCUSED_ROUNDS: u8 = 3;
 
-/// So many bytes of a difference are explained, whenever they show.
+/// A number of bytes of difference that count as explained, whenever they surface.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Pardon {
     bytes: Counted,
     excuse: Excuse,
 }
 
-/// Bytes of one stream in one region, since metering began.
+/// The ingress bytes of one stream in one region since metering began.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Bytes {
     pub log: Counted,
     pub counted: Counted,
-    /// By how much the log may be above: what is doubtful, or has been said.
+    /// How far the log may exceed the gateways' count: doubtful bytes, plus differences already reported.
     pub may_exceed: Counted,
     may_lack: Counted,
 }
 
 impl Bytes {
-    /// How much the log has here that gateways have not counted in `other`, and how much they have counted here that it lacks there.
+    /// Returns `[excess, deficit]`: logged bytes that gateways have not counted in `other`, and counted bytes that the
+    /// log lacks in `other`.
     fn beyond(&self, other: &Self) -> [Counted; 2] {
         [
             self.log.saturating_sub(other.counted + other.may_exceed),
@@ -48,31 +49,32 @@ impl Bytes {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Balance {
     pub now: Bytes,
-    /// At the round before.
+    /// The totals at the previous round.
     before: Bytes,
-    /// Of an excess, and of a lack.
+    /// The allowances for an excess and for a deficit.
     pardons: [Option<Pardon>; 2],
-    /// It was there before metering began.
+    /// Whether the stream existed before metering began.
     pub predates: bool,
-    /// The next round looks at it.
+    /// Whether the next round checks this stream.
     pub listed: bool,
 }
 
-/// Why the two sides may differ.
+/// A known reason for gateways and the log to differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Excuse {
-    /// Gateways and shards do not begin to count an old stream at the same moment. That is not worth a word.
+    /// Gateways and shards start counting an existing stream at different moments. This is not reported.
     Start,
     Restore,
     NodeMissing,
-    /// A node is first heard in a later boot, as most are when metering begins. An earlier one may have been killed unheard.
+    /// A node first reports in a later boot, as most do when metering begins. An earlier boot may have been killed
+    /// before reporting.
     EarlierBoots,
 }
 
 impl Excuse {
     const ALL: [Self; 4] = [Self::Start, Self::Restore, Self::NodeMissing, Self::EarlierBoots];
 
-    /// Whether it explains an excess of a stream, and a lack.
+    /// Returns whether the exemption explains an excess, and whether it explains a deficit.
     fn explains(self, predates: bool) -> [bool; 2] {
         match self {
             Self::Start => [predates; 2],
@@ -84,9 +86,9 @@ impl Excuse {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct GatewayCheck {
-    /// For how many rounds each [`Excuse`] holds.
+    /// The remaining rounds of each [`Exemption`].
     excused: [u8; 4],
-    /// When the last round was.
+    /// The time of the last round.
     round_at: Timestamp,
 }
 
@@ -95,7 +97,7 @@ impl GatewayCheck {
         self.excused[excuse as usize] = EXCUSED_ROUNDS;
     }
 
-    /// Begins a round, if one is due now that all shards have been read through that time.
+    /// Starts a round if one is due, given that all shards have been read up to `through`.
     pub fn round(&mut self, through: Timestamp, now: Timestamp) -> Option<Round> {
         // Clocks may have been set back.
         self.round_at = self.round_at.min(now);
@@ -109,10 +111,10 @@ impl GatewayCheck {
 }
 
 pub(crate) struct Round {
-    /// When the sums were taken that it judges.
+    /// The time at which the evaluated totals were taken.
     at: Timestamp,
     excuses: Vec<Excuse>,
-    /// Excess and lack of all streams, by the [`Excuse`] that explains them.
+    /// The excess and deficit of all streams, by the [`Exemption`] that explains them.
     explained: [[Counted; 2]; 4],
 }
 
@@ -132,7 +134,7 @@ impl Round {
                 unexplained[side] -= explained;
                 *bytes -= explained;
             }
-            // Nothing hides in a stream that rests.
+            // An idle stream cannot mask a difference.
             pardon.take_if(|pardon| rests || pardon.bytes == 0);
         }
         now.may_exceed += differs[0];

@@ -1,4 +1,5 @@
-//! A hash map for ids, which the cluster gives out itself: nobody can choose them so that they collide, and every row looks one up.
+//! A fast hash map for ids. Every row needs a lookup, and the cluster assigns the ids itself, so clients cannot provoke
+//! collisions.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};

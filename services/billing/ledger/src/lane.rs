@@ -1,14 +1,15 @@
-//! What a region has read of one lane: marks that only rise, and what it keeps.
+//! A region's metering state for one lane: high-water marks and stored bytes.
 
 use meridian_types::{Incarnation, Offset, Seq, ShardNo, Timestamp};
 use meridian_wire::v1;
 
 use crate::time::{MINUTE, after};
 
-/// For how long a copy may seem ahead of its origin: they are read at other times, by other clocks.
+/// How long a mirror may appear to be ahead of its origin. The two are read at different times, with different clocks.
 pub(crate) const PATIENCE: u64 = 30 * MINUTE;
 
-/// Which look at a shard a reading is of. After a restore a shard may be shorter, so the reading region's incarnation goes first.
+/// Orders the scans of a shard. The reading region's incarnation comes first, because a shard may be shorter after a
+/// restore.
 pub(crate) type LookedAt = (Incarnation, Seq);
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -17,32 +18,33 @@ pub(crate) struct LaneMarks {
     pub end: Offset,
     pub bytes: u64,
     pub rose_at: Timestamp,
-    /// Two earlier ends, [`PATIENCE`] or more apart, the older first: a lane that never rests can be compared by them.
+    /// Two earlier end offsets, oldest first and at least [`MIRROR_LEAD_GRACE_MS`] apart. They allow comparing a lane
+    /// that is never idle.
     pub earlier: [(Offset, Timestamp); 2],
-    /// It went on behind frames that were dropped, so `bytes` may be an estimate.
+    /// Whether the lane skipped deleted frames, in which case `bytes` may be an estimate.
     pub estimated: bool,
     pub kept: u64,
-    /// When `kept` last changed. No change is booked before it, so that the level is never below 0.
+    /// When `stored_bytes` last changed. No change is recorded before this time, so the level is never negative.
     pub changed_at: Timestamp,
     looked_at: LookedAt,
 }
 
 impl LaneMarks {
-    /// What the lane keeps after a reading. Ask before [`LaneMarks::rise`].
+    /// Returns the lane's stored bytes after `reading`. Call before [`LaneMarks::advance`].
     pub fn keeps(&mut self, reading: &v1::LaneReading, looked_at: LookedAt) -> u64 {
         let known = self.looked_at;
         self.looked_at = known.max(looked_at);
         if looked_at < known {
             self.kept
         } else if looked_at == known && reading.bytes <= self.bytes {
-            // Without new frames it can only have been trimmed: more is what an earlier look said.
+            // Without new frames the lane can only shrink, so a larger value comes from an earlier scan.
             self.kept.min(reading.kept_bytes)
         } else {
             reading.kept_bytes
         }
     }
 
-    /// Raises the marks. Gives the bytes that are new, and how many of those never came to this region.
+    /// Advances the marks. Returns the new bytes, and how many of them this region never fetched.
     pub fn rise(&mut self, reading: &v1::LaneReading, at: Timestamp) -> (u64, u64) {
         let new = reading.bytes.saturating_sub(self.bytes);
         let unfetched =

@@ -1,8 +1,8 @@
-//! What usage frames add up to, when a window is sealed, and where counts do not agree: pure.
+//! Aggregates usage frames, decides when windows are sealed, and detects counts that disagree. Does no I/O.
 //!
-//! Flows in: the events of the stream system/usage, into [`Books`]; counts, readings and the time, into [`Reporter`], [`Reader`] and
-//! [`Clerk`]. Flows out: usage, facts, differences, and the frames that are to be published. Must never read a clock, nor let what the
-//! books say depend on anything but their cut. The reasons stand in docs/internals/metering.md.
+//! [`Ledger`] consumes the events of the `system/usage` stream. [`Reporter`], [`Reader`] and [`UsageWriter`] turn
+//! counts, readings and the time into the frames to publish. The crate never reads a clock, and the ledger's state
+//! depends only on its cut. See docs/internals/metering.md for the reasons.
 
 mod accounts;
 mod booked;

@@ -1,4 +1,4 @@
-//! Organisations as they have been, and whose a tenant was on a day.
+//! The history of organisations, and of which one owned a tenant on each day.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use meridian_wire::v1;
 
 use crate::sums::entry;
 
-/// An organisation, in all its versions.
+/// All versions of an organisation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OrganisationHistory {
     newest: Arc<v1::Organisation>,
@@ -19,28 +19,27 @@ pub struct OrganisationHistory {
 }
 
 impl OrganisationHistory {
-    /// As it is, or as it was last.
+    /// Returns the current version, or the last one before deletion.
     pub fn newest(&self) -> &Arc<v1::Organisation> {
         &self.newest
     }
 
-    /// Each version and since when it holds, the oldest first. There is at least one.
+    /// Returns each version with its start time, oldest first. Never empty.
     pub fn versions(&self) -> &[(Timestamp, Arc<v1::Organisation>)] {
         &self.versions
     }
 
-    /// When it was deleted, if it was.
     pub fn deleted_at(&self) -> Option<Timestamp> {
         self.deleted_at
     }
 
-    /// Every tenant that it has ever had.
+    /// Returns every tenant that the organisation has ever owned.
     pub fn tenants(&self) -> &BTreeSet<TenantId> {
         &self.tenants
     }
 }
 
-/// A time in which an organisation had a tenant.
+/// A period during which an organisation owned a tenant.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Tenure {
     organisation: u64,
@@ -51,11 +50,12 @@ struct Tenure {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Organisations {
     pub by_id: BTreeMap<u64, OrganisationHistory>,
-    /// The newest of each name.
+    /// The id of the newest organisation with each name.
     pub by_name: BTreeMap<String, u64>,
-    /// In the order of the facts.
+    /// Each tenant's owners, in fact order.
     tenures: BTreeMap<TenantId, Vec<Tenure>>,
-    /// Who has sealed an invoice while days were its own, and those days as bits by [`Day::index`]. No day is in two.
+    /// The organisations that sealed an invoice while owning days of the month, with those days as a bitmask by
+    /// [`Day::index`]. The masks are disjoint.
     billed: BTreeMap<(TenantId, Month), Vec<(u64, u32)>>,
 }
 
@@ -93,7 +93,7 @@ impl Organisations {
         }
     }
 
-    /// Ends the organisation's tenures, but for those that it keeps.
+    /// Ends the organisation's ownership of all tenants except `retained`.
     fn release(&mut self, at: Timestamp, id: u64, keeps: &BTreeSet<TenantId>) {
         let had = self.by_id.get(&id).into_iter().flat_map(|history| &history.newest.tenants);
         for tenant in had.map(|tenant| TenantId(tenant.id)).filter(|tenant| !keeps.contains(tenant)) {
@@ -104,10 +104,12 @@ impl Organisations {
         }
     }
 
-    /// The organisation has sealed that month. The days that it may have billed stay its own, so that no other one bills them again.
+    /// Records that the organisation sealed `month`. The days that it may have billed stay assigned to it, so that no
+    /// other organisation bills them again.
     pub fn seal(&mut self, at: Timestamp, id: u64, month: Month) {
         let tenants = self.by_id.get(&id).map(|history| history.tenants.clone()).unwrap_or_default();
-        // The month before too: its adjustments are on this invoice, and a clock that is behind may date a move in it.
+        // Include the previous month: its adjustments are on this invoice, and a slow clock may date a tenant's move
+        // in that month.
         for month in [month.previous(), month] {
             for &tenant in &tenants {
                 let own =

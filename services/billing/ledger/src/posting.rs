@@ -1,4 +1,4 @@
-//! What one frame adds, gathered by tenant before it goes into the accounts.
+//! Collects one frame's usage by tenant before it is posted to the accounts.
 
 use std::ops::AddAssign;
 
@@ -9,27 +9,26 @@ use crate::booked::{Added, AdjustmentReason, Booked, FrameAt, Source, Watcher};
 use crate::sums::{Flow, Level};
 use crate::time::{LEAP, after};
 
-/// Where in time a frame's usage goes.
+/// The times at which a frame's usage is recorded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dating {
-    /// The window of its flows.
+    /// The window that the frame's flows are added to.
     pub window: Timestamp,
-    /// When its levels change.
+    /// The time at which the frame's levels change.
     pub at: Timestamp,
-    /// The region's present window.
     pub booked: Timestamp,
-    /// The windows that end by then are sealed.
+    /// Windows that end by this time are sealed.
     pub sealed: Timestamp,
-    /// Why it is not booked when it claims to be.
+    /// The reason that the frame is not recorded at its reported time, if any.
     pub moved: Option<AdjustmentReason>,
-    /// Why it is an adjustment, if its window is sealed.
+    /// The adjustment reason to use if the frame's window is sealed.
     pub late: AdjustmentReason,
 }
 
 pub(crate) struct Posting<'a, 'w> {
     pub frame: FrameAt,
     pub dating: Dating,
-    /// That of the window.
+    /// The day that contains the window.
     pub day: Day,
     pub flows: Vec<(TenantId, [Counted; 4])>,
     pub levels: Vec<((TenantId, Timestamp), [i128; 2])>,
@@ -59,7 +58,8 @@ impl<'a, 'w> Posting<'a, 'w> {
             .tell(|| Booked::Added(Added { frame, tenant, stream, meter, window, day, counted, source }));
     }
 
-    /// When a level changes that claims to at `at`: no change reaches back further than a [`LEAP`].
+    /// Returns when a level change reported for `at` takes effect. No change is backdated by more than
+    /// [`MAX_CLOCK_JUMP_MS`].
     pub fn reach(&self, at: Timestamp) -> Timestamp {
         if after(at, LEAP) < self.dating.sealed { self.dating.sealed } else { at }
     }
@@ -69,7 +69,7 @@ impl<'a, 'w> Posting<'a, 'w> {
     }
 }
 
-/// Adds to the last row, or begins one: a frame mostly has a tenant's streams side by side.
+/// Adds to the last row or starts a new one. A tenant's streams are usually adjacent in a frame.
 fn note<K: Eq, T: AddAssign + Copy + Default, const N: usize>(
     rows: &mut Vec<(K, [T; N])>,
     key: K,
@@ -86,7 +86,7 @@ fn note<K: Eq, T: AddAssign + Copy + Default, const N: usize>(
     }
 }
 
-/// One row of each key, in their order.
+/// Sorts rows by key and sums those with equal keys.
 pub(crate) fn merged<K: Ord + Copy, T: AddAssign + Copy, const N: usize>(
     mut rows: Vec<(K, [T; N])>,
 ) -> Vec<(K, [T; N])> {

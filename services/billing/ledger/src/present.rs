@@ -1,30 +1,30 @@
-//! What time it is in a region, by its lane alone.
+//! Derives a region's current time from its usage lane alone.
 
 use meridian_types::Timestamp;
 
 use crate::time::{AHEAD, DAY, LEAP, after};
 
-/// For how long seals must keep to a time that is more than a [`LEAP`] ahead, before that is believed.
+/// How long seals must keep reporting a time more than [`MAX_CLOCK_JUMP_MS`] ahead before it is accepted.
 const INSISTING: u64 = 7 * DAY;
 
-/// What is made of the time that a seal tells.
+/// The result of checking the time in a seal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Belief {
     Believed,
-    /// It is too far ahead, and the seal before was not.
+    /// The time is too far ahead, and that of the previous seal was not.
     Leapt,
-    /// As the seal before.
+    /// The time is too far ahead, like that of the previous seal.
     StillAhead,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Present {
-    /// By the last seal that was believed; before any, by the first frame.
+    /// The time of the last accepted seal or, before any seal, of the first frame.
     believed: Option<Timestamp>,
     highest: Timestamp,
-    /// The latest that a frame has claimed since, and was not ahead.
+    /// The latest time admitted from a frame since the last accepted seal.
     latest: Timestamp,
-    /// By the last seal, believed or not.
+    /// The time in the last seal, whether or not it was accepted.
     pub told: Option<Timestamp>,
     leapt_to: Option<Timestamp>,
 }
@@ -38,12 +38,12 @@ impl Present {
         self.latest
     }
 
-    /// The latest time that a frame may claim.
+    /// Returns the latest time that a frame may report.
     pub fn limit(&self) -> Timestamp {
         after(self.get(), if self.told.is_some() { AHEAD } else { LEAP })
     }
 
-    /// Whether a frame may claim that time. If so, it has come.
+    /// Returns whether a frame may report `time`, and if so advances `latest` to it.
     pub fn admits(&mut self, time: Timestamp) -> bool {
         if self.believed.is_none() {
             self.believe(time);

@@ -1,6 +1,6 @@
-//! Usage as it is asked for: ids are joined with names and organisations, and rows of one name are added.
+//! Answers usage queries by resolving ids to names and organisations, and summing rows with the same name.
 //!
-//! Must never show a day of a tenant that the caller does not see.
+//! A tenant's day is never returned unless the caller is allowed to see it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -66,7 +66,7 @@ impl By {
     }
 }
 
-/// What is known of some usage.
+/// The dimension values of a piece of usage.
 #[derive(Clone, Copy)]
 struct Place<'a> {
     organisation: &'a str,
@@ -90,7 +90,8 @@ fn passes(filter: &str, name: &str) -> bool {
 }
 
 impl<'a> Query<'a> {
-    /// The name of the organisation that has a tenant's day, or an empty one. `None`: that day is not asked for, or not to be seen.
+    /// Returns the name of the organisation that owns a tenant's day, or an empty string if there is none. `None` if
+    /// the day is filtered out or not visible.
     fn owner(&self, tenant: TenantId, day: Day) -> Option<&'a str> {
         let owner = self.facts.owner(tenant, day).and_then(|id| self.facts.organisation(id));
         let name = owner.map_or("", |owner| owner.newest().name.as_str());
@@ -109,7 +110,7 @@ impl<'a> Query<'a> {
             By::Organisation => place.organisation.to_owned(),
             By::Tenant => place.tenant.to_owned(),
             By::Stream if place.stream.is_empty() || self.by.contains(&By::Tenant) => place.stream.to_owned(),
-            // Tenants may have streams of one name.
+            // Different tenants may have streams with the same name.
             By::Stream => format!("{}/{}", place.tenant, place.stream),
             By::Region => self.facts.region_label(place.region),
             By::Principal => place.principal.to_owned(),
@@ -136,7 +137,8 @@ impl<'a> Query<'a> {
             day: None,
         };
 
-        // Detail is kept by month. So it is shown only where all the month's days go into one row; else they are of no stream.
+        // Details are stored per month, so they are shown only if all days of the month fall into one row. Otherwise
+        // the usage has no stream.
         let by_organisation = self.by.contains(&By::Organisation);
         if By::needs_detail(&self.by, self.request)
             && let Some(&(_, Some(first))) = days.first()
@@ -187,7 +189,7 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Names the row after which a page begins, so that rows which come meanwhile shift nothing. Tokens sort as their keys do.
+/// Encodes the keys of the row that precedes a page, so that new rows do not shift pages. Tokens sort like their keys.
 fn token(keys: &[String]) -> String {
     let mut token = String::new();
     for key in keys {
@@ -200,10 +202,12 @@ fn token(keys: &[String]) -> String {
 }
 
 impl Books {
-    /// A month's usage, with that of open windows, of the days of tenants that `sees` allows. The request's own `month` is not read.
+    /// Returns a month's usage, including open windows, for the tenant days that `is_visible` allows. The request's
+    /// `month` field is ignored.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT for a `by` that there is not, for days of streams or principals, and for a token of another request.
+    /// INVALID_ARGUMENT for an unknown dimension, for combining days with streams or principals, and for a page token
+    /// from another request.
     pub fn usage(
         &self,
         request: &v1::GetUsageRequest,

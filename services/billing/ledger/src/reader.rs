@@ -1,7 +1,7 @@
-//! A shard leader's readings: which lanes have changed, and when that is told.
+//! Turns a shard leader's lane readings into usage frames, and decides when to scan.
 //!
-//! Flows in: lanes as the index has them, and the time. Flows out: frames, each of which the shell publishes until it is stored, in
-//! their order. Where it gives one up, it makes a new reader. Must never say `through_ms` before all lanes of a look are told.
+//! The caller publishes the frames in order, retrying each until it is stored. If it abandons a frame, it must create a
+//! new reader. Only the last frame of a scan sets `through_ms`.
 
 use std::collections::HashMap;
 
@@ -14,21 +14,20 @@ use crate::time::{Windows, after};
 /// A lane takes 85 bytes at most, so a frame stays under 256 KiB.
 const FRAME_LANES: usize = 2_500;
 
-/// Reads one shard for one leadership.
+/// Scans one shard for one term of leadership.
 #[derive(Clone, Debug)]
 pub struct Reader {
     node: NodeId,
     shard: ShardId,
     since: Timestamp,
     windows: Windows,
-    /// End, bytes and kept bytes, by stream and partition.
+    /// The last reported end offset, bytes and stored bytes, by stream and partition.
     told: HashMap<(u64, u32), [u64; 3]>,
-    /// When it looked last, and how many lanes had changed.
+    /// The time of the last scan, and the number of lanes that had changed.
     looked: Option<(Timestamp, usize)>,
 }
 
 impl Reader {
-    /// One that has told nothing.
     pub fn new(node: NodeId, shard: ShardId, metering: &v1::Metering) -> Self {
         Self {
             node,
@@ -40,7 +39,7 @@ impl Reader {
         }
     }
 
-    /// Whether it is time to look: at once, then once an interval, and when a window is over.
+    /// Whether a scan is due: at the start, then once per interval and at the end of each window.
     pub fn is_due(&self, now: Timestamp) -> bool {
         let now = now.max(self.since);
         self.looked.is_none_or(|(at, lanes)| {
@@ -49,8 +48,8 @@ impl Reader {
         })
     }
 
-    /// The frames of a look at committed frames through `seq`. `now` is taken before the lanes are read. The first look has all lanes
-    /// of the shard; later ones may leave out those that have not changed.
+    /// Returns the frames for a scan of the shard's committed frames through `seq`. Take `now` before reading the
+    /// lanes. The first scan must include all lanes; later ones may omit unchanged lanes.
     pub fn look(
         &mut self,
         now: Timestamp,

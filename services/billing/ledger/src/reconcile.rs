@@ -1,4 +1,4 @@
-//! Reconciliation as it is asked for: sums side by side, and differences with the names of their places.
+//! Builds the reconciliation response: pairs of totals, and differences with their ids resolved to names.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::differences::{Check, Difference};
 const SHOWN: usize = 1_000;
 
 impl Books {
-    /// The checks `gateways`, `regions` and `reports` for a month. Sums may differ by what is under way.
+    /// Runs the `gateways`, `regions` and `reports` checks for a month. Totals may differ by bytes in transit.
     pub fn reconciliation(&self, month: Month) -> v1::GetReconciliationResponse {
         let mut found = Vec::new();
         self.differences(&mut |region, difference| {
@@ -45,7 +45,7 @@ impl Books {
         }
     }
 
-    /// How many differences since then nothing explains, by check. A check that has none is left out.
+    /// Counts the unexplained differences from `since` onwards, by check. Checks without any are omitted.
     pub fn alarms(&self, since: Timestamp) -> BTreeMap<String, u64> {
         let mut alarms = BTreeMap::new();
         self.differences(&mut |_, difference| {
@@ -57,7 +57,7 @@ impl Books {
     }
 
     fn differences(&self, tell: &mut dyn FnMut(RegionId, Difference)) {
-        // A lane's first frame may be unreadable, before it has told any time.
+        // A lane's first frame may be unreadable, before the region has any known time.
         let began = Timestamp(self.facts().metering().map_or(0, |metering| metering.since_ms));
         for (&id, region) in &self.regions {
             let mut tell =

@@ -1,6 +1,6 @@
-//! The fold of one region's lanes: when a frame's usage is booked, and who takes it.
+//! Applies one region's usage frames, deciding when their usage is recorded and in which accounts.
 //!
-//! Must never look at another region, or at facts: those may have been read further, or less far.
+//! It never consults other regions or the facts, because those may have been read to a different point.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,12 +18,12 @@ use crate::present::{Belief, Present};
 use crate::streams::{Look, Streams};
 use crate::time::{AHEAD, DAY, LEAP, Windows, after, claimed, spelled};
 
-/// For how many months before the watermark's usage is kept by stream.
+/// The number of months before the watermark for which per-stream usage is retained.
 const DETAIL_MONTHS: usize = 13;
-/// How many bytes of frames may wait for a seal.
+/// The maximum total size of the frames that wait for a seal.
 const PARKED_BYTES: usize = 32 << 20;
 
-/// A frame that claims a time.
+/// A frame that carries a node's timestamp.
 #[derive(Clone, Debug, PartialEq)]
 enum Claim {
     Counts(v1::NodeCounts),
@@ -31,7 +31,7 @@ enum Claim {
 }
 
 impl Claim {
-    /// Who claims it, the window, and when it was made.
+    /// Returns the reporting node, the window and the frame's creation time.
     fn times(&self) -> (NodeId, Timestamp, Timestamp) {
         let (node, window, at) = match self {
             Self::Counts(frame) => (frame.node, frame.window_ms, frame.at_ms),
@@ -41,40 +41,40 @@ impl Claim {
     }
 }
 
-/// Bytes of a month, of all tenants.
+/// A month's byte totals across all tenants.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Totals {
     /// The ingress that gateways have counted.
     pub counted: Counted,
-    /// By the region that wrote them: this one's are its ingress, the others' its transfer.
+    /// Bytes read, by origin region. This region's own bytes are ingress, and the rest are transfer.
     pub read: BTreeMap<RegionId, Counted>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Region {
-    /// The frame that was folded last.
     pub last: FrameAt,
     pub accounts: Accounts,
     pub streams: Streams,
     pub boots: Boots,
     pub totals: BTreeMap<Month, Totals>,
     pub found: Differences,
-    /// The lives of all facts through this one have been told.
+    /// The stream creations and deletions of all facts up to this number have been applied.
     pub lives_through: u64,
-    /// What the last seal says, believed or not.
+    /// The `through_ms` of the last seal, whether or not its time was accepted.
     pub told_through: Timestamp,
     present: Present,
-    /// Through when each shard has been read whole.
+    /// The time up to which each shard has been fully scanned.
     shards: BTreeMap<ShardId, Timestamp>,
-    /// Frames that are ahead, with their sizes. The next seal tells whether their node's clock is wrong, or the region has been down.
+    /// Frames with future timestamps, and their sizes. The next seal shows whether the node's clock is wrong or the
+    /// region was down.
     parked: VecDeque<(FrameAt, Claim, usize)>,
     parked_bytes: usize,
     check: GatewayCheck,
-    /// The present of the first seal after the last restore; until that comes, the end of time.
+    /// The time of the first seal after the last restore, or `u64::MAX` until that seal arrives.
     restored_at: Option<Timestamp>,
     /// When a lane's baseline was last taken.
     baseline_at: Option<Timestamp>,
-    /// When each node's clock was last said to be wrong.
+    /// The time of the last warning about each node's clock.
     wrong_clocks: BTreeMap<NodeId, Timestamp>,
 }
 
@@ -124,7 +124,7 @@ impl Region {
         self.unpark(PARKED_BYTES, watcher);
     }
 
-    /// Books the oldest of the frames that wait, until they take no more than `bytes`.
+    /// Posts the oldest parked frames until at most `bytes` remain parked.
     fn unpark(&mut self, bytes: usize, watcher: &mut Watcher<'_>) {
         while self.parked_bytes > bytes
             && let Some((frame, claim, size)) = self.parked.pop_front()
@@ -141,7 +141,7 @@ impl Region {
             self.say_wrong_clock(node, at, reason);
         }
         let latest = if dating.moved.is_some() { dating.at } else { self.present.limit() };
-        // By a wrong clock, "all is told" holds of the present.
+        // If the node's clock is wrong, treat the frame as complete up to the present.
         let told = |ms| if ms != 0 && dating.moved.is_some() { latest } else { claimed(ms).min(latest) };
         let mut posting = Posting::new(frame, dating, watcher);
         match claim {
@@ -150,7 +150,7 @@ impl Region {
                 self.read(*shard, readings, &mut posting);
                 if readings.through_ms != 0 {
                     let through = self.shards.entry(*shard).or_default();
-                    // What a clock said while it was ahead does not hold once it is set right.
+                    // Discard progress that was reported by a fast clock once that clock is corrected.
                     *through = told(readings.through_ms).max(*through).min(latest);
                 }
             }
@@ -172,7 +172,7 @@ impl Region {
             }
             Arrival::AfterKill => self.check.excuse(Excuse::NodeMissing),
         }
-        // However late it comes, it may tell of bytes that the log has lost, or that are in a baseline.
+        // However late the report is, it may cover bytes that the log has lost or that are part of a baseline.
         if restored {
             self.check.excuse(Excuse::Restore);
         }
@@ -203,7 +203,7 @@ impl Region {
         }
     }
 
-    /// Where a frame goes that claims that window, and that time.
+    /// Decides when to record a frame that reports `window` and time `at`.
     fn date(&mut self, window: Timestamp, at: Timestamp) -> Dating {
         let moved = if !self.present.admits(at) {
             Some(AdjustmentReason::ClockAhead)
@@ -222,7 +222,7 @@ impl Region {
         Dating { window, at, booked, sealed: self.accounts.sealed, moved, late }
     }
 
-    /// Once a day of each node.
+    /// Records a difference for a wrong clock, at most once a day per node.
     fn say_wrong_clock(&mut self, node: NodeId, claims: Timestamp, reason: AdjustmentReason) {
         let present = self.present.get();
         if self.wrong_clocks.get(&node).is_none_or(|said| said.0.abs_diff(present.0) >= DAY) {
@@ -317,17 +317,17 @@ impl Region {
         self.accounts.windows.unwrap_or_default()
     }
 
-    /// Through when windows are sealed, and over.
+    /// Returns the time up to which windows are both sealed and in the past.
     pub fn watermark(&self) -> Timestamp {
         if self.is_sealed_ahead() { self.windows().of(self.present.get()) } else { self.accounts.sealed }
     }
 
-    /// The latest time of which the region has told.
+    /// Returns the latest time that the region has reported.
     pub fn now(&self) -> Timestamp {
         self.present.latest()
     }
 
-    /// Until when levels are counted.
+    /// Returns the time up to which levels are counted.
     pub fn horizon(&self) -> Timestamp {
         self.accounts.horizon(self.now())
     }

@@ -1,7 +1,7 @@
-//! A node's counts, on their way into numbered reports.
+//! Batches a node's gateway counts into numbered reports.
 //!
-//! Flows in: what the gateway has counted, and the time. Flows out: frames, each of which the shell publishes until it is stored, in
-//! their order; one that is stored twice counts once. Must never put a count into two frames.
+//! The caller publishes the frames in order, retrying each until it is stored. A frame that is stored twice counts
+//! once, and no count is ever put into two frames.
 
 use std::collections::BTreeMap;
 
@@ -14,31 +14,29 @@ use crate::time::{MINUTE, Windows, after};
 /// A row takes 70 bytes at most, so with its principals a frame stays under 256 KiB.
 const FRAME_ROWS: usize = 2_000;
 const FRAME_NAME_BYTES: usize = 100_000;
-/// While nothing can be written, more windows than these are put together, and more rows lose their principal.
+/// Limits for when reports cannot be written: excess windows are merged, and excess rows lose their principal.
 const WAITING_WINDOWS: usize = 48;
 const WAITING_ROWS: usize = 500_000;
 
-/// What a gateway has counted of one principal on one stream.
+/// A gateway's counts for one principal on one stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Whose usage it is.
     pub tenant: TenantId,
-    /// `None`: it is of none of the tenant's streams.
+    /// `None` if the usage belongs to no stream.
     pub stream: Option<StreamId>,
-    /// `None`: nobody was asked for a name.
+    /// `None` if the caller was not authenticated.
     pub principal: Option<String>,
-    /// Of batches that were acknowledged, and were not there before.
+    /// Bytes of acknowledged batches, excluding duplicates.
     pub ingress_bytes: u64,
-    /// Of batches that may have been stored.
+    /// Bytes of batches that may or may not have been stored.
     pub doubtful_bytes: u64,
-    /// What was sent to readers.
+    /// Bytes sent to readers.
     pub egress_bytes: u64,
-    /// Requests.
     pub requests: u64,
 }
 
 type Key = (TenantId, Option<StreamId>, Option<String>);
-/// Ingress, doubtful bytes, egress and requests.
+/// Ingress bytes, doubtful bytes, egress bytes and requests, by key.
 type Rows = BTreeMap<Key, [u64; 4]>;
 
 fn add(rows: &mut Rows, key: Key, counts: [u64; 4]) {
@@ -47,7 +45,7 @@ fn add(rows: &mut Rows, key: Key, counts: [u64; 4]) {
     }
 }
 
-/// Numbers the reports of one start of one node.
+/// Produces the numbered reports of one boot of a node.
 #[derive(Clone, Debug)]
 pub struct Reporter {
     node: NodeId,
@@ -55,16 +53,15 @@ pub struct Reporter {
     since: Timestamp,
     windows: Windows,
     number: u64,
-    /// By the window that they are of.
+    /// Unreported counts, by window.
     waiting: BTreeMap<Timestamp, Rows>,
-    /// All that was counted before has been added.
+    /// Everything counted before this time has been added.
     added_at: Option<Timestamp>,
-    /// When the last report was made, and what it was through.
+    /// The creation time of the last report, and the time up to which it was complete.
     reported: Option<(Timestamp, Timestamp)>,
 }
 
 impl Reporter {
-    /// Before the first report of that boot.
     pub fn new(node: NodeId, boot: Boot, metering: &v1::Metering) -> Self {
         Self {
             node,
@@ -78,7 +75,8 @@ impl Reporter {
         }
     }
 
-    /// Takes all that was counted since the call before. Call it about once a second, also with nothing: that moves `through_ms`.
+    /// Adds everything counted since the previous call. Call it about once a second, even without counts, to advance
+    /// `through_ms`.
     pub fn add(&mut self, now: Timestamp, counts: impl IntoIterator<Item = Counts>) {
         let now = now.max(self.since);
         let window = self.windows.between(self.added_at.replace(now).unwrap_or(now), now);
@@ -98,8 +96,8 @@ impl Reporter {
         }
     }
 
-    /// The reports that are due: the first at once, then one when a window is over, and one an interval while something is counted.
-    /// Do not ask while earlier ones wait to be stored: counts add up here meanwhile.
+    /// Returns the reports that are due: one at the start, one at the end of each window, and one per interval while
+    /// there are counts. Do not call it while earlier reports are unstored; counts accumulate in the meantime.
     pub fn due(&mut self, now: Timestamp) -> Vec<v1::UsageFrame> {
         let now = now.max(self.since);
         let through = self.added_at.unwrap_or(now);
@@ -111,7 +109,7 @@ impl Reporter {
         if is_due { self.report(now, through, false) } else { Vec::new() }
     }
 
-    /// The reports of a node that stops: all that is left.
+    /// Returns all remaining counts when the node stops.
     pub fn last(&mut self, now: Timestamp) -> Vec<v1::UsageFrame> {
         let now = now.max(self.since);
         self.report(now, now, true)
@@ -132,7 +130,7 @@ impl Reporter {
                 reports.push(report);
             }
         }
-        // Only the final one may say that all is told.
+        // Only the last report may advance `through_ms`.
         let report = reports.pop().unwrap_or_else(|| self.begin(self.windows.of(now), now, told));
         reports.push(v1::NodeCounts { through_ms: through.0, last, ..report });
         reports.into_iter().map(|report| v1::UsageFrame { frame: Some(Frame::Counts(report)) }).collect()
@@ -152,7 +150,7 @@ impl Reporter {
     }
 }
 
-/// Moves rows into a report until that is full.
+/// Moves rows into `report` until it is full.
 fn fill(report: &mut v1::NodeCounts, rows: &mut impl Iterator<Item = (Key, [u64; 4])>) {
     let mut places: BTreeMap<String, u32> = BTreeMap::new();
     let mut name_bytes = 0;

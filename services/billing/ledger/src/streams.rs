@@ -1,4 +1,5 @@
-//! A region's usage by stream: the marks of lanes, lives, and months by principal. What changes here is posted to the accounts too.
+//! A region's usage by stream: lane marks, stream lifetimes and monthly totals by principal. Every change is also
+//! posted to the accounts.
 
 use std::collections::BTreeSet;
 use std::ops::RangeBounds;
@@ -19,14 +20,14 @@ use crate::posting::Posting;
 use crate::sums::{Flow, Level, Ramp, entry};
 use crate::time::SECOND;
 
-/// Stream 0 holds what is of the tenant and of none of its streams.
+/// Stream id 0 holds a tenant's usage that belongs to no stream.
 type Key = (TenantId, StreamId);
 
 fn named((tenant, stream): Key) -> (TenantId, Option<StreamId>) {
     (tenant, (stream.0 != 0).then_some(stream))
 }
 
-/// What gateways have counted of a principal.
+/// The gateways' counts for one principal.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Share {
     ingress: Counted,
@@ -52,7 +53,7 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    /// Has a lane keep so much from `at` on, or from its change before, if that is later.
+    /// Sets a lane's stored bytes from `at`, or from its previous change if that is later.
     fn keep(
         &mut self,
         tenant: TenantId,
@@ -78,7 +79,7 @@ impl Stream {
     }
 }
 
-/// Streams, quick to find by their key, and in its order.
+/// Streams with fast lookup by key and iteration in key order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Table {
     rows: Vec<Stream>,
@@ -105,27 +106,27 @@ impl Table {
     }
 }
 
-/// A look at a shard, as far as it concerns each of its lanes.
+/// The properties of a shard scan that apply to each of its lanes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Look {
     pub shard: ShardId,
     pub looked_at: LookedAt,
-    /// The shard has not been read whole in this region before.
+    /// Whether this region has never fully scanned the shard before.
     pub is_first: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Streams {
     pub all: Table,
-    /// Those that the next round of the gateways' check looks at.
+    /// The streams that the next round of the gateway check evaluates.
     listed: Vec<Key>,
-    /// So that rows share their names.
+    /// Interned principal names, shared between rows.
     principals: BTreeSet<Arc<str>>,
     detail_from: Option<Month>,
 }
 
 impl Streams {
-    /// Takes a report that has not been counted. Gives its ingress.
+    /// Applies a report that has not been counted yet. Returns its ingress bytes.
     pub fn count(&mut self, report: &v1::NodeCounts, posting: &mut Posting<'_, '_>) -> Counted {
         let source =
             Source::Report { node: NodeId(report.node), boot: Boot(report.boot), number: report.number };
@@ -160,7 +161,7 @@ impl Streams {
         })
     }
 
-    /// Takes a lane's reading. Gives the ingress or the transfer that it adds.
+    /// Applies a lane reading. Returns the ingress or transfer bytes that it adds.
     pub fn read(&mut self, look: Look, reading: &v1::LaneReading, posting: &mut Posting<'_, '_>) -> u64 {
         let key = (TenantId(reading.tenant), StreamId(reading.stream));
         let (origin, partition) = (look.shard.origin, Partition(reading.partition));
@@ -189,7 +190,7 @@ impl Streams {
         month.ingress += Counted::from(new);
         posting.flow(named(key), Flow::Ingress, new, source);
         stream.balance.now.log += Counted::from(new);
-        // What comes back of an incarnation that is over may have been counted by a node that is gone.
+        // Bytes recovered from an earlier incarnation may have been counted by a node that no longer exists.
         if origin != posting.frame.origin {
             stream.balance.now.may_exceed += Counted::from(new);
         }
@@ -197,7 +198,7 @@ impl Streams {
         new
     }
 
-    /// Takes a stream's making or its deletion, in any order and any number of times.
+    /// Applies a stream's creation or deletion. Events may arrive in any order and repeatedly.
     pub fn live(&mut self, life: &v1::StreamLife, at: Timestamp, posting: &mut Posting<'_, '_>) {
         let tenant = TenantId(life.tenant);
         let stream = self.all.entry((tenant, StreamId(life.stream)));
@@ -218,7 +219,7 @@ impl Streams {
                 if born.is_some() {
                     posting.level(tenant, Level::Streams, -1, at);
                 }
-                // No reading need say so: a shard's new leader may not know the stream.
+                // Release the storage here, because a new shard leader may not know the stream and never report it.
                 for lane in stream.lanes.iter().map(|(lane, _)| *lane).collect::<Vec<_>>() {
                     stream.keep(tenant, lane, 0, at, posting);
                 }
@@ -227,7 +228,7 @@ impl Streams {
         }
     }
 
-    /// Has a round of the gateways' check judge the streams that were published to.
+    /// Runs a round of the gateway check on the streams that were published to.
     pub fn judge(&mut self, region: RegionId, mut round: Round, found: &mut Differences) {
         let all = &mut self.all;
         self.listed.retain(|key| {
@@ -255,7 +256,7 @@ impl Streams {
         }
     }
 
-    /// Tells a tenant's month by stream, principal and meter.
+    /// Calls `row` for a tenant's usage in `month`, by stream, principal and meter.
     pub fn month<'a>(
         &'a self,
         tenant: TenantId,
@@ -283,7 +284,8 @@ impl Streams {
             let Some(used) = used else { continue };
             row(id, None, Meter::Transfer, used.transfer);
 
-            // Gateways only split the log's ingress. Where they have counted more, each principal's part shrinks alike.
+            // Gateway counts only apportion the log's ingress. If they exceed it, every principal's share is scaled
+            // down equally.
             let counted =
                 used.shares.iter().map(|(_, share)| share.ingress).sum::<Counted>().max(used.ingress).max(1);
             let mut nobodys = used.ingress;

@@ -1,4 +1,4 @@
-//! The two kinds of usage: flows, which are added up, and levels, which are held over time.
+//! The two kinds of usage: flows, which are summed, and levels, which are integrated over time.
 
 use meridian_rating::{Counted, Meter};
 use meridian_types::Timestamp;
@@ -14,7 +14,7 @@ pub(crate) enum Flow {
 }
 
 impl Flow {
-    /// By `Flow as usize`.
+    /// Indexed by `Flow as usize`.
     pub const METERS: [Meter; 4] = [Meter::Ingress, Meter::Egress, Meter::Transfer, Meter::Requests];
 }
 
@@ -25,19 +25,19 @@ pub(crate) enum Level {
 }
 
 impl Level {
-    /// By `Level as usize`.
+    /// Indexed by `Level as usize`.
     pub const METERS: [Meter; 2] = [Meter::Storage, Meter::Streams];
 }
 
-/// Changes of a level, added up so that its integral is known without them: a change of `d` at `t` adds `d × (until − t)`. So they
-/// may come in any order, and a level that stands costs nothing.
+/// Accumulates changes of a level so that its integral can be computed without storing them: a change of `d` at `t`
+/// adds `d × (until − t)`. Changes may arrive in any order, and a constant level needs no updates.
 ///
-/// It computes modulo 2^128, which is exact for every result that fits.
+/// Arithmetic is modulo 2^128, which is exact for every result that fits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ramp {
     /// The sum of the changes.
     pub net: i128,
-    /// The sum of each times its second.
+    /// The sum of each change multiplied by its time in seconds.
     weighted: i128,
 }
 
@@ -55,7 +55,7 @@ impl Ramp {
         self.weighted = self.weighted.wrapping_add(other.weighted);
     }
 
-    /// The integral of a level that was `level` at `from`, and then had these changes, none of them after `until`.
+    /// Integrates a level that starts as `level` at `from` and then has these changes, none of them after `until`.
     pub fn held(self, level: i128, from: Timestamp, until: Timestamp) -> Counted {
         if until <= from {
             return 0;
@@ -66,12 +66,12 @@ impl Ramp {
     }
 }
 
-/// What happened to a tenant in a window or on a day.
+/// A tenant's flows and level changes in one window or day.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sums {
-    /// By [`Flow`]. Sums of 64-bit numbers: there are never enough to overflow.
+    /// Indexed by [`Flow`]. These sum 64-bit values, so they cannot overflow in practice.
     pub flows: [Counted; 4],
-    /// By [`Level`].
+    /// Indexed by [`Level`].
     pub levels: [Ramp; 2],
 }
 
@@ -81,7 +81,7 @@ impl Sums {
         self.levels.iter_mut().zip(other.levels).for_each(|(ramp, more)| ramp.add(more));
     }
 
-    /// The usage of that time, in which `levels` stood at first; they are moved to its end.
+    /// Returns the usage between `from` and `until`, and advances `levels` from the start of that interval to its end.
     pub fn used(
         &self,
         levels: &mut [i128; 2],
@@ -94,12 +94,13 @@ impl Sums {
     }
 }
 
-/// A sum as a number that has a sign.
+/// Converts to `i128`, saturating on overflow.
 pub(crate) fn signed(counted: Counted) -> i128 {
     i128::try_from(counted).unwrap_or(i128::MAX)
 }
 
-/// The value of a key in a short sorted list, which is made if it is not there. Such a list takes a tenth of a map's memory.
+/// Returns the value for `key` in a short sorted list, inserting a default if it is missing. Such a list needs a tenth
+/// of a map's memory.
 pub(crate) fn entry<K: Ord, V: Default>(list: &mut Vec<(K, V)>, key: K) -> &mut V {
     let found = match list.last() {
         Some((last, _)) if *last == key => Ok(list.len() - 1),

@@ -1,4 +1,4 @@
-//! Windows, and the spans of time by which metering goes, in milliseconds.
+//! Metering windows and time limits, in milliseconds.
 
 use meridian_rating::Day;
 use meridian_types::Timestamp;
@@ -9,14 +9,14 @@ pub(crate) const MINUTE: u64 = 60 * SECOND;
 pub(crate) const HOUR: u64 = 60 * MINUTE;
 pub(crate) const DAY: u64 = 24 * HOUR;
 
-/// A time that is further than this from the region's present is not believed. It bounds every loop over days.
+/// A time further than this from the region's present is not trusted. This also bounds every loop over days.
 pub(crate) const LEAP: u64 = 400 * DAY;
-/// How far a frame may be ahead of the present that the last seal has told.
+/// How far a frame may be ahead of the present time in the last seal.
 pub(crate) const AHEAD: u64 = 15 * MINUTE;
-/// The first day of the year 9999: sums of times up to it do not overflow, and the calendar has their months.
+/// The first day of the year 9999. Sums of earlier times do not overflow, and the calendar covers their months.
 const LAST: u64 = 253_370_764_800_000;
 
-/// A time that a frame claims, in whole seconds, so that byte-seconds are whole too.
+/// Clamps a frame's timestamp and truncates it to whole seconds, so that byte-seconds are integers.
 pub(crate) fn claimed(ms: u64) -> Timestamp {
     Timestamp(ms.min(LAST) / SECOND * SECOND)
 }
@@ -29,13 +29,13 @@ pub(crate) fn before(time: Timestamp, ms: u64) -> Timestamp {
     Timestamp(time.0.saturating_sub(ms))
 }
 
-/// As people read it: `2026-03-31 23:00:00 UTC`.
+/// Formats a time like `2026-03-31 23:00:00 UTC`.
 pub(crate) fn spelled(time: Timestamp) -> String {
     let (hour, minute, second) = (time.0 % DAY / HOUR, time.0 % HOUR / MINUTE, time.0 % MINUTE / SECOND);
     format!("{} {hour:02}:{minute:02}:{second:02} UTC", Day::of(time))
 }
 
-/// How long windows are: whole seconds that divide an hour, so that none lies in two days.
+/// The window length: a whole number of seconds that divides an hour, so that no window spans two days.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Windows(u64);
 
@@ -54,28 +54,29 @@ impl Windows {
         self.0
     }
 
-    /// When the window begins in which `time` lies.
+    /// Returns the start of the window that contains `time`.
     pub fn of(self, time: Timestamp) -> Timestamp {
         Timestamp(time.0 / self.0 * self.0)
     }
 
-    /// How often a node or a shard tells of a few rows.
+    /// Returns the reporting interval for a node or shard with few rows.
     pub fn interval(self) -> u64 {
         (self.0 / 2).min(10 * SECOND)
     }
 
-    /// The interval after `rows` rows: at most 20 a second go into a stream that is kept for ever.
+    /// Returns the interval after a report of `rows` rows. The stream is retained for ever, so rows are limited to 20 a
+    /// second.
     pub fn stretched(self, rows: usize, at_most: u64) -> u64 {
         (rows as u64).saturating_mul(SECOND / 20).min(at_most).max(self.interval())
     }
 
-    /// How long a window that is over waits for who has not reported.
+    /// Returns how long a finished window waits for missing reports.
     pub fn grace(self) -> u64 {
         (5 * self.0).clamp(10 * SECOND, 5 * MINUTE)
     }
 
-    /// The window of what was counted between two looks: that of the first, unless it is long ago. So a look right after midnight
-    /// tells of the day before.
+    /// Returns the window for usage counted between `previous` and `now`. Just after a boundary this is the preceding
+    /// window, so a scan right after midnight counts towards the previous day.
     pub fn between(self, earlier: Timestamp, now: Timestamp) -> Timestamp {
         let window = self.of(now);
         if earlier < window && now.0 - window.0 <= self.interval() { before(window, self.0) } else { window }

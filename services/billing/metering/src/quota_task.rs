@@ -1,4 +1,5 @@
-//! The task beside the hot path: it follows the catalog's quotas, shares them with the region's other nodes, and asks the books.
+//! The background task for quotas. It applies the catalog's quotas, shares them among the region's nodes, and reads
+//! usage from the ledger.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -19,28 +20,28 @@ use meridian_gateway::gateway::quota_table::allowance::{Allowance, Around};
 use meridian_gateway::gateway::quota_table::limit::Limit;
 use meridian_transport::metrics::QuotaLabel;
 
-/// How often the books are asked, and the gauges set.
+/// Interval at which the ledger is read and the gauges are updated.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// So many limits have a gauge.
+/// Maximum number of limits that have a gauge.
 const SHOWN: usize = 100;
-/// So many demands fit a message between nodes, whatever their subjects are called.
+/// This many demands fit into one message between nodes, whatever the length of their subjects' names.
 const TOLD_AT_MOST: usize = 20_000;
 
 fn label(allowance: &Allowance) -> QuotaLabel {
     QuotaLabel { subject: allowance.subject.clone(), quota: allowance.which.name() }
 }
 
-/// What is remembered from one look to the next.
+/// State that is carried from one round of sharing to the next.
 #[derive(Default)]
 struct Sharing {
     looked_at: Duration,
-    /// The last word named something, so that one more must say that this is over.
+    /// Whether the last report contained demands. If so, one more report must clear them.
     has_told: bool,
-    /// No more than one word is under way to a node: one that does not answer holds up nothing.
+    /// At most one report is in flight to each node, so an unresponsive node blocks nothing.
     telling: BTreeMap<NodeId, JoinHandle<()>>,
 }
 
-/// Has quotas hold at this node, for ever.
+/// Keeps this node's quota table up to date. Never returns.
 pub async fn keep_quotas(meter: UsageMeter) {
     tokio::join!(Box::pin(keep_sharing(&meter)), Box::pin(keep_asking_books(&meter)));
 }
@@ -65,7 +66,7 @@ async fn keep_sharing(meter: &UsageMeter) {
     }
 }
 
-/// Puts the catalog's quotas in the place of those that held.
+/// Replaces the active quotas with those of the catalog.
 fn follow_quotas(meter: &UsageMeter, state: &Catalog) {
     let (table, metrics) = (meter.gateway().quota_table(), meter.metrics());
     let (before, now) = (table.accounts(), table.now());
@@ -89,7 +90,7 @@ fn follow_quotas(meter: &UsageMeter, state: &Catalog) {
             metrics.quota_waited_seconds.remove(&label(gone));
         }
     }
-    // The catalog decides on these two, and who proposes to it counts its refusals.
+    // The catalog enforces these two limits, and the proposing node counts their rejections.
     for (id, account) in &before.tenants {
         let now = state.billing().tenant_quota(*id).map(|quota| (quota.streams, quota.partitions));
         let (streams, partitions) = now.unwrap_or_default();
@@ -102,7 +103,7 @@ fn follow_quotas(meter: &UsageMeter, state: &Catalog) {
     show_used(meter, &accounts);
 }
 
-/// Computes this node's shares, and tells the others what it uses.
+/// Computes this node's share of each limit, and reports its demand to the other nodes.
 fn share_quotas(meter: &UsageMeter, sharing: &mut Sharing) {
     let (table, me, home) = (meter.gateway().quota_table(), meter.me().node, meter.host().home().region);
     let (accounts, heard, now) = (table.accounts(), table.heard(), table.now());
@@ -162,7 +163,7 @@ async fn keep_asking_books(meter: &UsageMeter) {
         sleep(ASK_EVERY).await;
         let accounts = meter.gateway().quota_table().accounts();
         if !accounts.is_empty() {
-            // What they said last holds until they answer again.
+            // On failure, the previous values stay in effect.
             let _ = ask_books(meter, &accounts).await.inspect_err(|error| {
                 tracing::debug!(%error, "failed to read the tenants' stored and mirrored bytes");
             });
@@ -193,7 +194,7 @@ async fn ask_books(meter: &UsageMeter, accounts: &Accounts) -> Result<(), meridi
         .await
 }
 
-/// Sets the gauges of the limits that are used most.
+/// Sets the gauges of the limits with the highest usage.
 fn show_used(meter: &UsageMeter, accounts: &Accounts) {
     let ratio = |allowance: &Allowance| match (allowance.standing().used?, allowance.limit) {
         (_, 0) => Some(1.0),

@@ -1,4 +1,4 @@
-//! Days and months of the calendar, in UTC, from 1970 to 9999. No time is too late for them: what is beyond is of the last day.
+//! Calendar days and months in UTC, from 1970 to 9999. Later times are clamped to the last day.
 
 use std::fmt;
 use std::str::FromStr;
@@ -22,21 +22,17 @@ pub struct Day {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Month(u32);
 
-/// Text that names no day, or no month.
+/// An error from parsing a day or month.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DateError {
-    /// It is no month.
     #[error("invalid month {0:?}: expected YYYY-MM from 1970 onwards, such as 2026-03")]
     Month(String),
-    /// It is no day.
     #[error("invalid date {0:?}: expected YYYY-MM-DD from 1970 onwards, such as 2026-03-31")]
     Day(String),
-    /// Its month is shorter.
+    /// The day is out of range for its month.
     #[error("invalid day {day}: {month} has {} days", month.length())]
     NoSuchDay {
-        /// The month.
         month: Month,
-        /// The day that it lacks.
         day: u32,
     },
 }
@@ -47,49 +43,44 @@ impl Month {
     /// December 9999.
     pub const LAST: Self = Self((9999 - FIRST_YEAR) * 12 + 11);
 
-    /// The month that a time is in.
+    /// Returns the month that contains `time`.
     pub fn of(time: Timestamp) -> Self {
         Day::of(time).month
     }
 
-    /// When it begins.
     pub fn start(self) -> Timestamp {
         Timestamp(self.days_before() * DAY_MS)
     }
 
-    /// When the next one begins.
+    /// Returns the start of the next month.
     pub fn end(self) -> Timestamp {
         self.next().start()
     }
 
-    /// The month after it.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// The month before it; of the first, itself.
+    /// Returns the previous month, saturating at January 1970.
     #[must_use]
     pub fn previous(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 
-    /// How many days it has.
+    /// Returns the number of days in the month.
     pub fn length(self) -> usize {
         (self.next().days_before() - self.days_before()) as usize
     }
 
-    /// Its days, in order.
     pub fn days(self) -> impl DoubleEndedIterator<Item = Day> + Clone {
         (0..self.length() as u8).map(move |index| Day { month: self, index })
     }
 
-    /// Its first day.
     pub fn first_day(self) -> Day {
         Day { month: self, index: 0 }
     }
 
-    /// Its last day.
     pub fn last_day(self) -> Day {
         Day { month: self, index: self.length() as u8 - 1 }
     }
@@ -103,24 +94,22 @@ impl Month {
 }
 
 impl Day {
-    /// The day that a time is in.
+    /// Returns the day that contains `time`.
     pub fn of(time: Timestamp) -> Self {
         let date = EPOCH.saturating_add(Duration::from_millis(time.0));
         let month = Month((date.year() as u32 - FIRST_YEAR) * 12 + date.month() as u32 - 1);
         Self { month, index: date.day() as u8 - 1 }
     }
 
-    /// When it begins.
     pub fn start(self) -> Timestamp {
         Timestamp(self.month.start().0 + u64::from(self.index) * DAY_MS)
     }
 
-    /// When the next one begins.
+    /// Returns the start of the next day.
     pub fn end(self) -> Timestamp {
         Timestamp(self.start().0 + DAY_MS)
     }
 
-    /// The day after it.
     #[must_use]
     pub fn next(self) -> Self {
         if self == self.month.last_day() {
@@ -130,24 +119,23 @@ impl Day {
         }
     }
 
-    /// The day before it; of the first, itself.
+    /// Returns the previous day, saturating at 1970-01-01.
     #[must_use]
     pub fn previous(self) -> Self {
         Self::of(Timestamp(self.start().0.saturating_sub(1)))
     }
 
-    /// Its month.
     pub fn month(self) -> Month {
         self.month
     }
 
-    /// Which day of its month it is, from 0.
+    /// Returns the zero-based day of the month.
     pub fn index(self) -> usize {
         usize::from(self.index)
     }
 }
 
-/// A number of exactly so many digits.
+/// Parses a number of exactly `count` digits.
 fn digits(text: &str, count: usize) -> Option<u32> {
     (text.len() == count && text.bytes().all(|byte| byte.is_ascii_digit())).then(|| text.parse().ok())?
 }

@@ -1,4 +1,4 @@
-//! What a rate card says, once it is read and found whole.
+//! A parsed and validated rate card.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,20 +10,20 @@ use crate::meter::Meter;
 use crate::money::Amount;
 use crate::price::Price;
 
-/// Prices, with the days on which they hold.
+/// A rate card: prices and the days on which they apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Card {
     pub(crate) currency: Currency,
     pub(crate) issuer: String,
-    /// In order, each beginning on the day after the one before.
+    /// Sorted and contiguous: each period starts on the day after the previous one ends.
     pub(crate) periods: Vec<Period>,
-    /// In order; no month is in two.
+    /// Sorted by date. Commitments never share a month.
     pub(crate) commitments: Vec<Pledge>,
-    /// In the order in which they are used.
+    /// Sorted in the order in which the credits are consumed.
     pub(crate) credits: Vec<Pledge>,
 }
 
-/// A meter's prices by region. `None`: for all the others.
+/// A meter's prices by region. The `None` key applies to all other regions.
 pub(crate) type Prices = BTreeMap<Option<String>, Price>;
 
 pub(crate) fn is_named(prices: &Prices, region: &str) -> bool {
@@ -48,12 +48,12 @@ pub(crate) struct Pledge {
     pub(crate) amount: Amount,
 }
 
-/// What is wrong with a card, and what to do.
+/// A problem with a rate card, and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CardError {
-    /// From 1, where it is at one.
+    /// The one-based line number, if known.
     pub line: Option<usize>,
-    /// Without the line.
+    /// The message, without the line number.
     pub message: String,
 }
 
@@ -73,27 +73,26 @@ impl fmt::Display for CardError {
 impl std::error::Error for CardError {}
 
 impl Card {
-    /// What its amounts are in.
     pub fn currency(&self) -> Currency {
         self.currency
     }
 
-    /// Who bills; empty where it does not say.
+    /// Returns the name of the issuer, or an empty string if the card has none.
     pub fn issuer(&self) -> &str {
         &self.issuer
     }
 
-    /// Whether it has prices for that day.
+    /// Whether the card has a period for `day`.
     pub fn covers(&self, day: Day) -> bool {
         self.period(day).is_some()
     }
 
-    /// Whether a region has a price of its own on that day, and so a line of its own.
+    /// Whether `region` has its own price on `day`, and therefore its own invoice line.
     pub fn sets_apart(&self, meter: Meter, region: &str, day: Day) -> bool {
         self.period(day).is_some_and(|period| is_named(&period.prices[meter as usize], region))
     }
 
-    /// The regions that have a price of their own on some day.
+    /// Returns the regions that have their own price in any period.
     pub fn regions(&self) -> BTreeSet<&str> {
         let prices = self.periods.iter().flat_map(|period| &period.prices);
         prices.flat_map(BTreeMap::keys).filter_map(Option::as_deref).collect()
@@ -103,8 +102,8 @@ impl Card {
         self.periods.get(self.periods.partition_point(|one| one.until < day)).filter(|one| one.from <= day)
     }
 
-    /// Refuses `new` where it would have billed `billed`, or a month before, otherwise. Days that had no prices may get some: usage
-    /// that comes late for them could never be billed otherwise.
+    /// Rejects `new` if it would change the charges of `billed` or an earlier month. Days that had no prices may gain
+    /// some, because late usage on those days could not be billed otherwise.
     pub fn same_through(&self, new: &Self, billed: Month) -> Result<(), CardError> {
         let (last, open) = (billed.last_day(), billed.next().first_day());
         let refuse = |what: String, remedy: String| {
@@ -153,7 +152,7 @@ impl Card {
     }
 }
 
-/// The name of one that is not in both.
+/// Returns the name of the first entry that is not in both lists.
 fn first_difference(old: Vec<Pledge>, new: Vec<Pledge>) -> Option<String> {
     let lone = old.iter().chain(&new).find(|one| !(old.contains(one) && new.contains(one)));
     lone.map(|one| one.name.clone())

@@ -1,4 +1,4 @@
-//! The currencies of ISO 4217, and how amounts are written in them.
+//! ISO 4217 currencies, and formatting and parsing of their amounts.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::str::FromStr;
 use crate::exact::{AmountError, Exact, PLACES, parse_amount};
 use crate::money::Amount;
 
-/// By their decimals. None is ever taken out or moved: old invoices are in them.
+/// Currency codes by number of decimals. Never remove or move a code, because old invoices use them.
 const CODES: [(u32, &str); 4] = [
     (
         2,
@@ -29,23 +29,23 @@ pub struct Currency {
     decimals: u32,
 }
 
-/// Text that names no currency.
+/// An unknown currency code.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid currency {0:?}: expected an ISO 4217 code, such as \"USD\", \"EUR\" or \"JPY\"")]
 pub struct CurrencyError(String);
 
 impl Currency {
-    /// Its three letters.
+    /// Returns the three-letter ISO 4217 code.
     pub fn code(self) -> &'static str {
         self.code
     }
 
-    /// How many decimals an amount has.
+    /// Returns the number of decimal places of an amount.
     pub fn decimals(self) -> u32 {
         self.decimals
     }
 
-    /// With all its decimals, as `-1200.50`.
+    /// Formats an amount with all its decimals, such as `-1200.50`.
     pub fn write(self, amount: Amount) -> String {
         let (size, one) = (amount.0.unsigned_abs(), 10u128.pow(self.decimals));
         let sign = if amount.0 < 0 { "-" } else { "" };
@@ -55,7 +55,7 @@ impl Currency {
         }
     }
 
-    /// The inverse of [`Currency::write`]. What is finer than the minor unit is refused, not rounded.
+    /// The inverse of [`Currency::format`]. An amount more precise than the minor unit is rejected, not rounded.
     pub fn read(self, text: &str) -> Result<Amount, AmountError> {
         let number = parse_amount(text)?.normalize();
         let Self { code: currency, decimals } = self;
@@ -65,12 +65,12 @@ impl Currency {
         }
     }
 
-    /// Whether it is small enough to be read again.
+    /// Whether `amount` is small enough to be parsed back after formatting.
     pub fn holds(self, amount: Amount) -> bool {
         amount.0.unsigned_abs() < 10u128.pow(PLACES + self.decimals)
     }
 
-    /// What is to be paid for it, unless that is too large.
+    /// Rounds to the minor unit. `None` if the result is too large.
     pub(crate) fn round(self, exact: Exact) -> Option<Amount> {
         exact.rounded(self.decimals).map(Amount).filter(|amount| self.holds(*amount))
     }
@@ -79,7 +79,7 @@ impl Currency {
 impl FromStr for Currency {
     type Err = CurrencyError;
 
-    /// In capitals or not: Stripe writes them small.
+    /// Ignores case, because Stripe uses lower-case codes.
     fn from_str(text: &str) -> Result<Self, CurrencyError> {
         let mut all = CODES
             .iter()

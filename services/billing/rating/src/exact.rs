@@ -1,42 +1,38 @@
-//! Numbers that lose nothing: decimals as they are written, and products that need more than 128 bits on their way.
+//! Exact arithmetic: lossless decimal parsing, and products whose intermediate results exceed 128 bits.
 
 use std::fmt;
 use std::str::FromStr;
 
 use rust_decimal::Decimal;
 
-/// How many decimals a number may have, and how many digits before them.
+/// The maximum number of digits on each side of the decimal point.
 pub(crate) const PLACES: u32 = 18;
 const ONE: u128 = 10u128.pow(PLACES);
 
-/// Text that is no amount.
+/// An error from parsing an amount.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AmountError {
-    /// It is no number.
     #[error("invalid number {0:?}: expected only digits and an optional decimal point, such as 1200.50")]
     NoNumber(String),
-    /// It is too large.
     #[error("{0} is too large; a number can have at most 18 digits before the decimal point")]
     TooLarge(String),
-    /// It has too many digits.
     #[error("{0} has too many digits; a number can have at most 18 after the decimal point, and 28 in total")]
     TooFine(String),
-    /// It is below 0.
     #[error("{0} must not be negative; use a credit to reduce an invoice")]
     Negative(String),
-    /// It cannot be paid.
+    /// The amount is more precise than the currency's minor unit.
     #[error("{text} is too precise for {currency}, which has {decimals} decimal places; round it")]
     Unpayable {
-        /// As it was written.
+        /// The amount as it was written.
         text: String,
         /// The currency's code.
         currency: &'static str,
-        /// How many decimals that has.
+        /// The currency's number of decimal places.
         decimals: u32,
     },
 }
 
-/// Reads `12`, `-0.50` or `4e-7` exactly, with the decimals that it has.
+/// Parses `12`, `-0.50` or `4e-7` exactly, preserving the number of decimals.
 pub fn parse_amount(text: &str) -> Result<Decimal, AmountError> {
     let text = text.trim();
     let no_number = || AmountError::NoNumber(text.to_owned());
@@ -71,14 +67,14 @@ pub fn parse_amount(text: &str) -> Result<Decimal, AmountError> {
     Decimal::try_from_i128_with_scale(signed, scale.max(0) as u32).map_err(|_| too_fine())
 }
 
-/// A number of a card, from 0 on, in steps of 10⁻¹⁸.
+/// A non-negative number from a rate card, in units of 10⁻¹⁸.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Fine(pub(crate) u128);
 
 impl Fine {
     pub(crate) const ZERO: Self = Self(0);
 
-    /// So many units of `size` each, rounded down. More than can be counted is never reached.
+    /// Multiplies by `size`, rounding down. Saturates on overflow, which gives a threshold that usage never reaches.
     pub(crate) fn times(self, size: u128) -> u128 {
         scaled(self.0, size, ONE)
     }
@@ -100,13 +96,13 @@ impl fmt::Display for Fine {
     }
 }
 
-/// `whole.fraction`, without zeros at its end.
+/// Formats `whole.fraction` without trailing zeros.
 pub(crate) fn decimal(whole: u128, fraction: u128, places: u32) -> String {
     let text = format!("{whole}.{fraction:0width$}", width = places as usize);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// `number × by / of`, rounded down, and at most the largest number. 0 where `of` is.
+/// Returns `number × numerator / denominator`, rounded down and saturating. Returns 0 if `denominator` is 0.
 pub fn scaled(number: u128, by: u128, of: u128) -> u128 {
     if of == 0 { 0 } else { mul_div(number, by, of).map_or(u128::MAX, |(quotient, _)| quotient) }
 }
@@ -132,17 +128,17 @@ pub(crate) fn mul_div(a: u128, b: u128, divisor: u128) -> Option<(u128, u128)> {
     Some((quotient, remainder))
 }
 
-/// A sum of money before it is rounded: `fine + remainder / divisor` steps of 10⁻¹⁸.
+/// An unrounded sum of money: `units + remainder / divisor`, in units of 10⁻¹⁸.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Exact {
-    /// `None`: it has become too large.
+    /// `None` after an overflow.
     fine: Option<u128>,
     remainder: u128,
     divisor: u128,
 }
 
 impl Exact {
-    /// Nothing yet, of prices that are for `divisor` each.
+    /// Creates a zero sum for prices that are quoted per `divisor` counted units.
     pub(crate) fn per(divisor: u128) -> Self {
         Self { fine: Some(0), remainder: 0, divisor }
     }
@@ -161,7 +157,7 @@ impl Exact {
         self.fine = self.fine.and_then(|fine| fine.checked_add(price.0.checked_mul(times)?));
     }
 
-    /// In steps of 10^-`decimals`, half to even: the one place where money is rounded.
+    /// Rounds half to even, to units of 10^-`decimals`. This is the only place where money is rounded.
     pub(crate) fn rounded(self, decimals: u32) -> Option<i128> {
         let (fine, step) = (self.fine?, 10u128.pow(PLACES - decimals));
         let (steps, rest) = (fine / step, fine % step);

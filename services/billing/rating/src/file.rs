@@ -1,4 +1,4 @@
-//! Reads the file of a rate card. What could be taken in two ways is refused: a card is never guessed at.
+//! Parses a rate card file. Ambiguous input is rejected rather than guessed at.
 
 use meridian_types::RegionName;
 use toml::de::DeTable;
@@ -13,14 +13,14 @@ use crate::price::{Model, Price, Tier};
 use crate::section::{Section, error_at};
 use crate::unit::Unit;
 
-/// The most that a card's text may have.
+/// The maximum size of a rate card file.
 pub const MAX_CARD_BYTES: usize = 64 << 10;
 
-/// The most characters of a name that invoices print.
+/// The maximum length of a name that is printed on invoices.
 const MAX_NAME: usize = 200;
 
 impl Card {
-    /// Reads a card in TOML, as docs/billing/rate-cards.md describes it.
+    /// Parses a TOML rate card, as described in docs/billing/rate-cards.md.
     pub fn parse(text: &str) -> Result<Self, CardError> {
         if text.len() > MAX_CARD_BYTES {
             return Err(CardError::new(format!(
@@ -56,7 +56,7 @@ fn name(section: &Section, key: &str) -> Result<String, CardError> {
     Ok(name)
 }
 
-/// The first day and the last, which without `until` is the last that there is.
+/// Parses `from` and `until`. Without `until`, the range ends on the last representable day.
 fn days(section: &Section) -> Result<(Day, Day), CardError> {
     let from = section.need("from", "2026-01-01")?;
     match section.get("until")?.unwrap_or(Month::LAST.last_day()) {
@@ -179,7 +179,7 @@ fn tiers(price: &Section) -> Result<Vec<Tier>, CardError> {
                 format!("{wrong}: tier {number} starts at {from} instead of {start}; {remedy}"),
             ));
         }
-        // Stripe writes the last tier's end so.
+        // Stripe writes the last tier's limit as `inf`.
         let endless = tier.get::<String>("up_to")?.is_some_and(|up_to| up_to == "inf");
         let up_to: Option<Fine> = if endless { None } else { tier.get("up_to")? };
         let wrong = match (up_to, number == sections.len()) {

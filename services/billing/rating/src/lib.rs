@@ -1,7 +1,7 @@
-//! Rate cards, and what usage costs by them: pure.
+//! Parses rate cards and computes the charges for a month's usage. Does no I/O.
 //!
-//! Flows in: the text of a card, and a month's usage by meter, region and day. Flows out: charges. Must never use a float, or
-//! give other charges for the same input, in any later release either: sealed invoices are computed again. See docs/billing/rate-cards.md.
+//! Floating point is never used. The same input must give the same charges in every future release, because sealed
+//! invoices are recomputed. See docs/billing/rate-cards.md.
 
 mod calendar;
 mod card;

@@ -1,4 +1,4 @@
-//! What is metered, and in which unit it is counted.
+//! The kinds of metered usage and their units.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,27 +15,26 @@ pub enum Meter {
     Ingress,
     /// Bytes that were sent to readers.
     Egress,
-    /// Bytes that a region fetched of another.
+    /// Bytes that a region fetched from another.
     Transfer,
-    /// Bytes that a region keeps, times seconds.
+    /// Stored bytes in a region, multiplied by seconds.
     Storage,
-    /// Streams that a region has, times seconds.
+    /// Streams in a region, multiplied by seconds.
     Streams,
-    /// Requests.
     Requests,
 }
 
-/// Text that names no meter.
+/// An unknown meter name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown meter {0:?}; valid meters are {all}", all = listed(Meter::ALL))]
 pub struct MeterError(String);
 
 impl Meter {
-    /// All, in the order in which they are shown. `meter as usize` is its place here.
+    /// All meters in display order, indexed by `meter as usize`.
     pub const ALL: [Self; 6] =
         [Self::Ingress, Self::Egress, Self::Transfer, Self::Storage, Self::Streams, Self::Requests];
 
-    /// Its name in files, commands and the interface.
+    /// Returns the name used in files, commands and the API.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Ingress => "ingress",
@@ -47,7 +46,7 @@ impl Meter {
         }
     }
 
-    /// What it is counted in.
+    /// Returns the name of the base unit.
     pub const fn unit(self) -> &'static str {
         match self {
             Self::Ingress | Self::Egress | Self::Transfer => "bytes",
@@ -57,7 +56,7 @@ impl Meter {
         }
     }
 
-    /// Rounded for people: `1.5 GiB`, `12.0 MiB-hours`, `0.5 stream-hours`, `1200` (requests).
+    /// Formats a rounded quantity: `1.5 GiB`, `12.0 MiB-hours`, `0.5 stream-hours` or `1200` (requests).
     pub fn human(self, counted: Counted) -> String {
         match self {
             Self::Ingress | Self::Egress | Self::Transfer => bytes(counted),

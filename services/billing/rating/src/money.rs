@@ -1,4 +1,4 @@
-//! Money that can be paid, and how it is split so that no cent is lost or made.
+//! Monetary amounts, and splitting them without losing or creating a cent.
 
 use std::cmp::Reverse;
 use std::iter::Sum;
@@ -6,22 +6,22 @@ use std::ops::{Add, AddAssign, Neg, Sub};
 
 use crate::exact::mul_div;
 
-/// So many minor units of a currency, as cents. Those that are read or rated are so far below the largest that sums never reach it.
+/// An amount in a currency's minor unit, such as cents. Parsed and rated amounts are small enough that their sums never
+/// overflow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Amount(pub i128);
 
 impl Amount {
-    /// Nothing.
     pub const ZERO: Self = Self(0);
 
-    /// What it weighs in a [`split`]: nothing where it is below 0.
+    /// Returns the amount's weight in a [`split`]. Negative amounts weigh 0.
     pub fn weight(self) -> u128 {
         self.0.max(0).unsigned_abs()
     }
 }
 
-/// Parts of `whole` in the proportion of `weights`, which sum to it: each gets its share rounded towards 0, and what is left goes to the
-/// largest remainders, the earlier first. Where all weigh nothing they weigh the same.
+/// Splits `total` in proportion to `weights`, so that the parts sum to it exactly. Each part is rounded towards 0, and
+/// the leftover goes to the largest remainders, earliest first. If all weights are 0, the split is even.
 pub fn split(whole: Amount, weights: &[u128]) -> Vec<Amount> {
     let sum_at = |shift: u32| weights.iter().try_fold(0u128, |sum, weight| sum.checked_add(weight >> shift));
     let (shift, sum) = sum_at(0).map_or_else(|| (64, sum_at(64).unwrap_or(u128::MAX)), |sum| (0, sum));

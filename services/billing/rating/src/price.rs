@@ -1,4 +1,4 @@
-//! One price, and what a stretch of a month's usage costs by it.
+//! Pricing models, and the cost of a range of a month's usage under one price.
 
 use crate::calendar::Month;
 use crate::exact::{Exact, Fine};
@@ -20,7 +20,7 @@ pub(crate) enum Model {
     Package { size: Fine, price: Fine },
 }
 
-/// It begins where the one before ends. The last one alone has no end.
+/// A tier starts where the previous one ends. Only the last tier has no upper limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tier {
     pub(crate) up_to: Option<Fine>,
@@ -28,19 +28,19 @@ pub(crate) struct Tier {
     pub(crate) flat: Fine,
 }
 
-/// Where some days' usage lies in that of their month.
+/// The position of some days' usage within the month's cumulative usage.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stretch {
-    /// What was used before these days.
+    /// The usage before these days.
     pub(crate) from: Counted,
-    /// That, and what was used on them.
+    /// The usage up to and including these days.
     pub(crate) to: Counted,
-    /// What was used in the whole month.
     pub(crate) all: Counted,
 }
 
 impl Price {
-    /// What the stretch costs, and how that comes about. Stretches that follow each other cost exactly what they cost as one.
+    /// Returns the cost of `used` and the steps that explain it. Consecutive ranges cost exactly as much as their
+    /// union.
     pub(crate) fn cost(&self, used: Stretch, month: Month) -> (Exact, Vec<String>) {
         let size = self.unit.size(month);
         let shown = |counted| format!("{} {}", self.unit.quantity(counted, month), self.unit);
@@ -80,7 +80,7 @@ impl Price {
                     if inside > 0 {
                         cost.add_part(tier.price, inside);
                         steps.push(format!("tier {number}: {} × {}", shown(inside), tier.price));
-                        // The fee falls on the days on which the tier is reached.
+                        // The flat fee is charged to the days on which the tier is reached.
                         if tier.flat > Fine::ZERO && from <= start && start < to {
                             cost.add_whole(tier.flat, 1);
                             steps.push(format!("tier {number}: flat fee of {}", tier.flat));

@@ -1,4 +1,4 @@
-//! What a month costs: its usage by the card's prices, then the minimum, a commitment that ends, and credits.
+//! Computes a month's charges: usage at the card's prices, then the minimum, any commitment that ends, and credits.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::unit::Unit;
 
 type ByDay = [Counted; 31];
 
-/// What one organisation has used in a month, by meter, region and day.
+/// One organisation's usage in a month, by meter, region and day.
 #[derive(Clone, Debug)]
 pub struct MonthUsage<'a> {
     month: Month,
@@ -22,12 +22,11 @@ pub struct MonthUsage<'a> {
 }
 
 impl<'a> MonthUsage<'a> {
-    /// Nothing yet.
     pub fn new(month: Month) -> Self {
         Self { month, meters: Default::default() }
     }
 
-    /// Adds to a day. One of another month is left out.
+    /// Adds usage to `day`. A day in another month is ignored.
     pub fn add(&mut self, meter: Meter, region: &'a str, day: Day, counted: Counted) {
         if counted > 0 && day.month() == self.month {
             let sum = &mut self.meters[meter as usize].entry(region).or_default()[day.index()];
@@ -36,48 +35,45 @@ impl<'a> MonthUsage<'a> {
     }
 }
 
-/// What a charge is for.
+/// The kind of a charge.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Item {
-    /// Of a region that has a price of its own, or of all others.
+    /// Usage in a region that has its own price, or in all other regions if `None`.
     Usage(Meter, Option<String>),
-    /// What is missing to the month's minimum.
+    /// The shortfall from the monthly minimum.
     Minimum,
-    /// What is missing to the commitment of that name.
+    /// The shortfall from the named commitment.
     Commitment(String),
-    /// What is taken of the credit of that name.
+    /// The amount drawn from the named credit.
     Credit(String),
 }
 
-/// What becomes a line of an invoice.
+/// A charge, which becomes one invoice line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Charge {
-    /// What it is for.
     pub item: Item,
-    /// The first day that it is for.
     pub first: Day,
-    /// The last.
     pub last: Day,
-    /// Of usage: how much, and the unit of its price.
+    /// For a usage charge, the quantity and the unit of its price.
     pub used: Option<(Counted, Unit)>,
-    /// Rounded. Below 0 for a credit.
+    /// The rounded amount. Negative for a credit.
     pub amount: Amount,
-    /// How it comes about.
+    /// The calculation steps shown on the invoice.
     pub steps: Vec<String>,
 }
 
-/// What an organisation's earlier months mean for the next.
+/// The state that an organisation's earlier months carry into the next.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Carried {
     /// Usage, minimums and shortfalls that were billed early, which count towards commitments.
     spent: BTreeMap<(Currency, Month), Amount>,
-    /// What is taken of credits, by their names.
+    /// The amount used of each credit, by name.
     taken: BTreeMap<(Currency, String), Amount>,
     /// Months that another cluster has invoiced.
     invoiced: BTreeMap<(Currency, Month), InvoicedMonth>,
 }
 
-/// What another cluster had invoiced to an organisation before its backup was restored.
+/// The amounts that another cluster had invoiced to an organisation before its backup was restored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Invoiced {
     /// The charges before credits.
@@ -102,38 +98,38 @@ impl From<Invoiced> for Carried {
     }
 }
 
-/// Which of a card's terms hold for a month.
+/// Selects which of a card's terms apply to a month.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Terms {
-    /// All.
     All,
     /// No minimum, and no commitment.
     UsageOnly,
-    /// All, for the organisation's last month: a commitment that has begun is due now.
+    /// All terms, for the organisation's last month. A commitment that has started is due now.
     Final,
 }
 
-/// Why a month cannot be rated.
+/// An error from rating a month.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RateError {
-    /// No period has a day with usage.
+    /// A day has usage, but no period covers it.
     #[error(
         "the rate card has no period for {day}, a day with {meter} usage; add a period (omit its prices \
          if the usage is free)"
     )]
     Uncovered {
-        /// The first meter that has some.
+        /// The first meter with uncovered usage.
         meter: Meter,
-        /// Its first such day.
+        /// That meter's first uncovered day.
         day: Day,
     },
-    /// An amount cannot be written.
+    /// An amount is too large to represent.
     #[error("an amount for {0} has more than 18 digits; check the prices and units")]
     TooLarge(Month),
 }
 
 impl Card {
-    /// The charges of a month. An organisation's months are rated in order, with the same `carried`, which an error leaves as it was.
+    /// Computes the charges of a month. Rate an organisation's months in order with the same `carry_over`, which is
+    /// unchanged on error.
     pub fn rate(
         &self,
         usage: &MonthUsage,
@@ -220,7 +216,8 @@ impl Card {
         self.currency.round(minimum).ok_or(RateError::TooLarge(month))
     }
 
-    /// Days that follow each other with the same prices of a meter are one line, also where another period begins among them.
+    /// Groups consecutive days with the same prices for `meter` into runs, even across periods. Each run is billed as
+    /// one line.
     fn runs(&self, meter: Meter, month: Month) -> Vec<(Day, Day, Option<&Prices>)> {
         let mut runs: Vec<(Day, Day, Option<&Prices>)> = Vec::new();
         let mut first = month.first_day();

@@ -1,4 +1,4 @@
-//! A table of a TOML file, read key by key. Numbers stay the text that was written, and every error has its line.
+//! Reads a TOML table key by key. Numbers are parsed from their original text, and every error has a line number.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -12,9 +12,9 @@ use crate::card::CardError;
 pub(crate) struct Section<'a> {
     text: &'a str,
     table: &'a DeTable<'a>,
-    /// Where it begins in the text.
+    /// The byte offset of the table in `text`.
     at: usize,
-    /// As "a price".
+    /// Names the table in errors, such as "a price".
     what: &'static str,
 }
 
@@ -24,7 +24,7 @@ pub(crate) fn error_at(text: &str, at: usize, message: impl Into<String>) -> Car
 }
 
 impl<'a> Section<'a> {
-    /// Refuses other keys than `keys`.
+    /// Rejects any key that is not in `keys`.
     pub(crate) fn new(
         text: &'a str,
         table: &'a DeTable<'a>,
@@ -58,12 +58,12 @@ impl<'a> Section<'a> {
         self.value(key).is_some()
     }
 
-    /// At the key's line, or at the section's where it has no such key.
+    /// Creates an error at the line of `key`, or of the section if the key is absent.
     pub(crate) fn error(&self, key: &str, message: impl Into<String>) -> CardError {
         error_at(self.text, self.value(key).map_or(self.at, |value| value.span().start), message)
     }
 
-    /// A value, quoted or not.
+    /// Parses an optional value, whether quoted or not.
     pub(crate) fn get<T: FromStr<Err: Display>>(&self, key: &str) -> Result<Option<T>, CardError> {
         let text = match self.value(key).map(Spanned::get_ref) {
             None => return Ok(None),
@@ -81,7 +81,7 @@ impl<'a> Section<'a> {
         text.parse().map(Some).map_err(|error| self.error(key, format!("`{key}`: {error}")))
     }
 
-    /// A value that must be there.
+    /// Parses a required value.
     pub(crate) fn need<T: FromStr<Err: Display>>(&self, key: &str, example: &str) -> Result<T, CardError> {
         let missing = || {
             self.error(key, format!("{} requires `{key}`; for example, add `{key} = {example}`", self.what))
@@ -89,7 +89,7 @@ impl<'a> Section<'a> {
         self.get(key)?.ok_or_else(missing)
     }
 
-    /// The tables under a key: a list of them, or one alone.
+    /// Returns the tables under `key`, which may be an array of tables or a single table.
     pub(crate) fn list(&self, key: &str, what: &'static str, keys: &[&str]) -> Result<Vec<Self>, CardError> {
         let section =
             |value: &'a Spanned<DeValue<'a>>| match value.get_ref() {

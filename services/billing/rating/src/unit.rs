@@ -1,4 +1,4 @@
-//! What a price is for: how much of a meter a GiB or a stream-month is.
+//! Pricing units, such as GiB or stream-month, and their size in a meter's base unit.
 
 use std::fmt;
 
@@ -58,7 +58,7 @@ impl Span {
     }
 }
 
-/// So much of a meter.
+/// The quantity of a meter that a price is quoted for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unit {
     scale: Scale,
@@ -66,7 +66,7 @@ pub struct Unit {
 }
 
 impl Unit {
-    /// The unit of that name, if the meter has it. A plural is the same.
+    /// Parses a unit name that is valid for `meter`. Plurals are accepted.
     pub fn parse(meter: Meter, text: &str) -> Option<Self> {
         let (scales, name, span): (&[Scale], _, _) = match meter {
             Meter::Ingress | Meter::Egress | Meter::Transfer => (&BYTES, text, None),
@@ -81,7 +81,7 @@ impl Unit {
         Some(Self { scale: *scale, span })
     }
 
-    /// What a meter without a price is shown in.
+    /// Returns the display unit for a meter that has no price.
     pub fn usual(meter: Meter) -> Self {
         match meter {
             Meter::Ingress | Meter::Egress | Meter::Transfer => Self { scale: GIB, span: None },
@@ -91,7 +91,7 @@ impl Unit {
         }
     }
 
-    /// Those that a meter has, in words.
+    /// Lists the valid units of `meter`, for error messages.
     pub(crate) fn choices(meter: Meter) -> &'static str {
         match meter {
             Meter::Ingress | Meter::Egress | Meter::Transfer => {
@@ -103,12 +103,12 @@ impl Unit {
         }
     }
 
-    /// How much one is, in that month.
+    /// Returns the size of one unit in `month`, in the meter's base unit.
     pub fn size(self, month: Month) -> Counted {
         self.scale.1 * self.span.map_or(1, |span| span.seconds(month))
     }
 
-    /// How many that is, for people: cut after 6 decimals, or after 12 where it is below a thousandth.
+    /// Formats `counted` in this unit, truncated to 6 decimals, or to 12 if it is below a thousandth.
     pub fn quantity(self, counted: Counted, month: Month) -> String {
         let size = self.size(month);
         let places = if counted < size / 1_000 { 12 } else { 6 };

@@ -1,4 +1,4 @@
-//! Brings records to one receiver, and moves the sink's position behind them. It returns once each is taken, passed over, or set aside.
+//! Delivers records to one receiver and advances the sink's position once each is accepted, skipped or set aside.
 
 use meridian_rating::Day;
 use meridian_types::{Clock as _, SystemClock};
@@ -16,13 +16,13 @@ use crate::verdict::{Fit, NotTaken};
 /// day, and that fact can arrive late from a region that was cut off.
 const UNASSIGNED_RETENTION_MS: u64 = 7 * 86_400_000;
 
-/// Why a round ends before it is through.
+/// The reason that a round ended early.
 pub(crate) enum Stop {
-    /// The stream cannot be read now.
+    /// The usage stream is temporarily unreadable.
     Source(SinkError),
-    /// The receiver has another position, which is the sink's now.
+    /// The sink's position changed, so the ledger must be rebuilt.
     Moved,
-    /// The sink cannot go on.
+    /// The sink cannot continue.
     End(SinkError),
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Carrier<'a> {
 }
 
 impl Carrier<'_> {
-    /// Whether a record is for the receiver, by the sink's settings too.
+    /// Decides whether to send a record, based on the sink's settings and the receiver.
     pub fn fit(&self, record: &Record) -> Fit {
         let is_of_other_meter =
             record.usage().is_some_and(|usage| !self.sink.meters.contains(&usage.used.meter));
@@ -74,7 +74,7 @@ impl Carrier<'_> {
                 Fit::No(why) => unfit.push(refusal(&record, why)),
             }
         }
-        // A batch that is refused is halved until it is known whose fault that is. The position goes with the last part.
+        // Bisect a rejected batch to find the offending records. The new position is sent with the last part.
         let mut parts = vec![&fitting[..]];
         while let Some(part) = parts.pop() {
             if parts.is_empty() {
@@ -111,7 +111,7 @@ impl Carrier<'_> {
                 }
             }
         }
-        // Not before the rest is taken: each run that gives up meanwhile would add them again.
+        // Store these only after the rest is accepted, or every run that gives up before then would add them again.
         self.set_aside(&mut unfit, refused)?;
         self.unassigned.add(&unassigned).map_err(Stop::End)?;
         self.arrive(to, sent, passed_over)

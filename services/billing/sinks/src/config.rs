@@ -1,4 +1,4 @@
-//! The file that names the sinks. Its errors quote none of its values: one may be a secret, in the wrong place.
+//! Parses the sink configuration file. Errors never quote its values, because one may be a misplaced secret.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use toml::{Table, Value};
 use crate::error::SinkError;
 use crate::secret::SecretAt;
 
-/// What `sinks.toml` says.
+/// The contents of `sinks.toml`.
 pub struct Config {
     pub(crate) state: PathBuf,
     pub(crate) sinks: Vec<Sink>,
@@ -22,7 +22,7 @@ pub struct Config {
 pub(crate) struct Sink {
     pub name: String,
     pub kind: String,
-    /// What is of an earlier time is passed over.
+    /// Records older than this time are skipped.
     pub since: Timestamp,
     pub meters: Vec<Meter>,
     pub secret: Option<SecretAt>,
@@ -37,20 +37,20 @@ pub(crate) enum To {
 
 #[derive(Clone)]
 pub(crate) enum Shape {
-    /// So many events a request.
+    /// A webhook, with the number of events per request.
     Webhook(usize),
     Stripe(Mapping),
     Lago(Mapping),
     OpenMeter(Mapping),
 }
 
-/// What a billing service calls organisations and meters.
+/// Maps organisations and meters to their names in a billing service.
 #[derive(Clone)]
 pub(crate) struct Mapping {
-    /// The label that names the customer. None: the organisation's name does.
+    /// The label that holds the customer id. If `None`, the organisation's name is used.
     pub label: Option<String>,
     pub prefix: String,
-    /// The meters that are sent in another unit than their base unit. Only Stripe has these.
+    /// The meters that are sent in a unit other than their base unit. Only used for Stripe.
     pub units: Vec<(Meter, Unit)>,
 }
 
@@ -60,12 +60,12 @@ pub(crate) struct Database {
     pub port: u16,
     pub name: String,
     pub user: String,
-    /// Small letters, digits and `_`.
+    /// Contains only lower-case letters, digits and `_`.
     pub schema: String,
     pub sslmode: SslMode,
 }
 
-/// As libpq has them.
+/// The `sslmode` values, with the same meaning as in libpq.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SslMode {
     Disable,
@@ -76,10 +76,10 @@ pub(crate) enum SslMode {
 }
 
 impl Config {
-    /// Reads the file. Paths in it are from its folder.
+    /// Reads the file. Relative paths in it are resolved against its directory.
     ///
     /// # Errors
-    /// [`SinkError::Input`], with the sink and the key.
+    /// [`SinkError::Input`], naming the sink and the key.
     pub fn read(path: &Path) -> Result<Self, SinkError> {
         let text = meridian_files::read_text(path).map_err(|error| SinkError::file(path, &error))?;
         Self::parse(&text, path).map_err(|why| SinkError::Input(format!("{}: {why}", path.display())))
@@ -164,7 +164,7 @@ fn needed<T>(key: &str, value: Option<T>) -> Result<T, String> {
     value.ok_or_else(|| format!("{key} is missing"))
 }
 
-/// A table, from which its keys are taken one by one.
+/// Consumes the keys of a TOML table one by one, so that unknown keys can be reported.
 struct Keys<'a> {
     table: Table,
     folder: &'a Path,
@@ -191,7 +191,7 @@ impl Keys<'_> {
         })
     }
 
-    /// What can stand in a file's name, a URL or SQL as it is.
+    /// Takes a value that is safe to use unescaped in a file name, a URL or SQL.
     fn word(&mut self, key: &'static str, signs: &str) -> Result<Option<String>, String> {
         let fits = |sign: char| sign.is_ascii_lowercase() || sign.is_ascii_digit() || signs.contains(sign);
         self.take(

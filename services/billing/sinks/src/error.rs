@@ -1,26 +1,26 @@
-//! Why a run, or a fold, ends.
+//! Errors from running sinks or building a ledger.
 
 use std::io;
 use std::path::Path;
 
 use meridian_sdk::{ConsumeError, SdkError};
 
-/// What went wrong. No message has a secret.
+/// A sink error. Messages never contain secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum SinkError {
-    /// A file or a setting is of no use.
+    /// A file or setting is invalid.
     #[error("{0}")]
     Input(String),
-    /// The cluster refuses, or does not answer.
+    /// The cluster rejected a request or did not respond.
     #[error(transparent)]
     Client(#[from] SdkError),
     /// The stream cannot be read.
     #[error(transparent)]
     Consume(#[from] ConsumeError),
-    /// The region lacks a part of the stream.
+    /// The region is missing part of the usage stream.
     #[error("{0}")]
     Lacking(String),
-    /// A sink did not take what it was sent, for as long as was allowed.
+    /// The receiver did not accept the records before the retry timeout.
     #[error("{0}")]
     GivenUp(String),
 }
@@ -31,7 +31,7 @@ impl SinkError {
     }
 }
 
-/// An error with its causes: the outer ones of clients only say "connect" or "db error".
+/// Formats an error with its causes, because the outer errors of clients only say "connect" or "db error".
 pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     for cause in std::iter::successors(error.source(), |error| error.source()).map(ToString::to_string) {

@@ -1,4 +1,4 @@
-//! The books, computed by a client.
+//! Builds a usage ledger on the client by reading `system/usage`.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,11 @@ use meridian_types::{Offset, Origin};
 use crate::error::SinkError;
 use crate::source::{Held, Source, part};
 
-/// Folds system/usage up to a cut, or else as far as the region holds it. `watch` hears what each frame does.
+/// Builds a ledger from `system/usage` up to `cut`, or from everything that the region stores. `watcher` receives each
+/// frame's effects.
 ///
 /// # Errors
-/// The stream cannot be read, or the region does not hold all of the cut.
+/// Fails if the stream cannot be read, or the region does not store all of the cut.
 pub async fn fold(
     source: &impl Source,
     cut: Option<&v1::UsageCut>,
@@ -30,7 +31,7 @@ pub async fn fold(
     fold_to(source, &held, &ends, watch).await
 }
 
-/// Origins rise, so each region's incarnations come in their order.
+/// Applies lanes in ascending origin order, so each region's incarnations are applied in sequence.
 pub(crate) async fn fold_to(
     source: &impl Source,
     held: &Held,

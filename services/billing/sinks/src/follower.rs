@@ -1,5 +1,7 @@
-//! One sink's way through system/usage, in rounds: each goes as far as the region held when it began. The sink has books of its own, which
-//! stand still while its receiver is down; so what waits is in the stream alone.
+//! Follows `system/usage` for one sink, in rounds. Each round reads up to where the stream ended when the round
+//! started.
+//!
+//! Each sink has its own ledger, which pauses while its receiver is down, so the backlog exists only in the stream.
 
 use std::collections::BTreeSet;
 
@@ -19,20 +21,20 @@ use crate::retry::News;
 use crate::source::{Held, Source, part};
 use crate::verdict::Fit;
 
-/// So many records that need no request are gone through between two writes of the position.
+/// The maximum number of records processed between position writes, including those that need no request.
 const STEP: usize = 1000;
 
 pub(crate) struct Follower<'a, S> {
     source: &'a S,
     carrier: Carrier<'a>,
     names: Names,
-    /// Never ahead of the position. What they fold before it is not sent.
+    /// Never ahead of the position. Frames before the position are applied without being sent.
     books: Books,
     refused: Refused,
     has_tried_refused: bool,
     /// The number of organisation versions, and the day, at which unassigned usage was last tried.
     tried_unassigned: Option<(usize, Day)>,
-    /// The lanes of which it was said that they are shorter than the position.
+    /// The lanes already reported as shorter than the position.
     short: BTreeSet<Origin>,
 }
 
@@ -67,14 +69,15 @@ impl<'a, S: Source> Follower<'a, S> {
 
     async fn round(&mut self) -> Result<(), Stop> {
         let held = self.look().await?;
-        // A receiver that keeps the position says here if it has another, before the stream is folded to no purpose.
+        // An empty delivery lets a receiver that stores the position report a different one, before any frames are
+        // applied needlessly.
         self.carrier.carry(&held.cluster, Vec::new(), self.carrier.position.clone(), &self.refused).await?;
         if !self.has_tried_refused {
             self.try_refused(&held).await?;
             self.has_tried_refused = true;
         }
         Box::pin(self.try_unassigned(&held)).await?;
-        // Before any lane moves on: its adjustments are computed from the position.
+        // Finish this before any lane advances, because its adjustments are computed from the position.
         if let Some(mending) = self.carrier.position.mending {
             self.mend(&held, mending).await?;
         }
@@ -122,7 +125,8 @@ impl<'a, S: Source> Follower<'a, S> {
                     self.books.apply_watched(origin, offset, &value, &mut note)
                 };
                 if applied.is_err() {
-                    // A lane that was short has grown back. Nothing of that is new, but the books need it in its place.
+                    // A short lane has grown back. Its frames were already sent, but the ledger must be rebuilt to
+                    // apply them in order.
                     return Err(Stop::Moved);
                 }
                 let done = if offset == at.next { at.done.min(entries.len()) } else { 0 };
@@ -134,7 +138,7 @@ impl<'a, S: Source> Follower<'a, S> {
                 if let Err(stop) =
                     self.send(held, rest, None, |position, through| position.set(lane(through))).await
                 {
-                    // They have a frame that is not through.
+                    // The ledger includes a frame that was not fully delivered, so rebuild it.
                     self.books = Books::default();
                     return Err(stop);
                 }
@@ -208,7 +212,7 @@ impl<'a, S: Source> Follower<'a, S> {
         Ok(())
     }
 
-    /// Sends entries, a batch at a time. `moved` makes the position for so many of them.
+    /// Sends entries in batches. `advance` updates the position for the number of entries sent so far.
     async fn send(
         &mut self,
         held: &Held,
@@ -233,7 +237,7 @@ impl<'a, S: Source> Follower<'a, S> {
         Ok(())
     }
 
-    /// Waits for the facts that name an entry.
+    /// Builds the record for an entry, waiting until the facts that name it have arrived.
     async fn record(&mut self, held: &Held, entry: &Entry) -> Result<Record, Stop> {
         let mut error = None;
         loop {

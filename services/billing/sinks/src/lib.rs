@@ -1,8 +1,9 @@
-//! Carries sealed usage and invoices to webhooks, billing services and PostgreSQL.
+//! Exports sealed usage and invoices to webhooks, billing services and PostgreSQL.
 //!
-//! Flows in: the stream system/usage, and a file that names the sinks. Flows out: records, each at least once and under an id that every run
-//! comes to alike. Must never pass a record that was neither taken nor set aside, keep in memory what waits, let one sink wait for another,
-//! or tell a secret. See docs/billing/sinks.md.
+//! The sinks are configured in a file and read the `system/usage` stream. Each record is delivered at least once, with
+//! an id that is the same in every run. A sink's position never passes a record that was neither accepted nor set
+//! aside. Backlogs are not buffered in memory, sinks never block each other, and secrets are never printed. See
+//! docs/billing/sinks.md.
 
 mod carrier;
 mod config;

@@ -1,4 +1,5 @@
-//! The facts of all lanes, read ahead of the usage: a window of one region may be of a tenant that only another region's lane names.
+//! Reads the facts of all lanes ahead of the usage, because one region's usage may belong to a tenant that only another
+//! region's lane names.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use crate::source::{Held, Source, part};
 
 #[derive(Default)]
 pub(crate) struct Names {
-    /// They get facts alone, which have their own numbers, as if one lane had them all.
+    /// Receives only fact frames, as if they came from one lane. Facts are ordered by their own numbers.
     books: Books,
     next: BTreeMap<Origin, Offset>,
 }

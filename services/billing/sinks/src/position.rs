@@ -1,13 +1,14 @@
-//! How far a sink is: all before it was taken, passed over, or set aside.
+//! A sink's position in the usage stream. Every earlier record was accepted, skipped or set aside.
 
 use meridian_types::{Offset, Origin};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
-    /// By origin, rising.
+    /// Sorted by origin.
     lanes: Vec<LanePosition>,
-    /// Invoices and credit notes, in the order in which they were sealed. No lane says that: any may have them.
+    /// The number of invoices and credit notes delivered, in sealing order. Counted separately because any lane may
+    /// carry them.
     pub invoices: usize,
     pub mending: Option<Mending>,
 }
@@ -15,19 +16,19 @@ pub(crate) struct Position {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LanePosition {
     pub origin: Origin,
-    /// The first frame that is not through.
+    /// The first frame that is not fully delivered.
     pub next: Offset,
-    /// How many of its records are.
+    /// The number of that frame's records already delivered.
     pub done: usize,
 }
 
-/// A past incarnation's lane has grown, and what that changes is being sent.
+/// The progress of sending the adjustments for a past incarnation's lane that has grown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mending {
     pub origin: Origin,
-    /// Where it ended when that was seen.
+    /// The lane's end offset when the growth was noticed.
     pub until: Offset,
-    /// How many of the adjustments are through.
+    /// The number of adjustments already delivered.
     pub done: usize,
 }
 
@@ -47,7 +48,7 @@ impl Position {
         self.lanes.sort_by_key(|lane| lane.origin);
     }
 
-    /// Whether a later incarnation of its region was begun.
+    /// Whether the sink has started on a later incarnation of the same region.
     pub fn has_left(&self, origin: Origin) -> bool {
         self.lanes.iter().any(|lane| lane.origin.region == origin.region && lane.origin > origin)
     }

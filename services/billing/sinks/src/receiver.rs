@@ -1,4 +1,4 @@
-//! The other end of a sink, of whichever kind.
+//! Dispatches to a sink's receiver, which is an HTTP service or PostgreSQL.
 
 use meridian_types::Timestamp;
 
@@ -15,7 +15,7 @@ pub(crate) enum Receiver {
 }
 
 impl Receiver {
-    /// Reads its files, and connects to nothing yet.
+    /// Reads the sink's secret and TLS files without connecting.
     pub fn new(sink: &Sink) -> Result<Self, String> {
         Ok(match &sink.to {
             To::Http(url, shape) => Self::Http(Box::new(Service::new(sink, url, shape)?)),
@@ -23,7 +23,7 @@ impl Receiver {
         })
     }
 
-    /// How many records it takes at once.
+    /// Returns the maximum number of records per request.
     pub fn batch(&self) -> usize {
         match self {
             Self::Http(service) => service.batch(),
@@ -38,7 +38,7 @@ impl Receiver {
         }
     }
 
-    /// Hands over records, perhaps none, which bring the sink from one position to another.
+    /// Sends the records, possibly none, that move the sink from position `from` to `to`.
     pub async fn send(
         &mut self,
         cluster: &str,
@@ -53,7 +53,7 @@ impl Receiver {
         }
     }
 
-    /// Tries the connection and the secret, and sends no usage. Says what it found.
+    /// Tests the connection and the secret without sending usage. Returns a description of the result.
     pub async fn check(&mut self, cluster: &str) -> Result<String, String> {
         match self {
             Self::Http(service) => Box::pin(service.check(cluster)).await,

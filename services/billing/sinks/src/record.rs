@@ -1,4 +1,5 @@
-//! What is carried: entries as the books tell them, by ids, and the records that they become with the names of the facts. Pure.
+//! The data that sinks export: ledger entries, which use ids, and the records that they become once names are resolved.
+//! Does no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,11 +20,11 @@ pub(crate) struct Used {
     #[serde(with = "as_text")]
     pub meter: Meter,
     pub from: Timestamp,
-    /// Of a window.
+    /// The end of the window. `None` for an adjustment.
     pub until: Option<Timestamp>,
     #[serde(with = "as_text")]
     pub quantity: i128,
-    /// Of an adjustment.
+    /// The reason for an adjustment. `None` for a window.
     pub reason: Option<String>,
 }
 
@@ -60,14 +61,14 @@ impl Used {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Entry {
     Used(Used),
-    /// By its number.
+    /// An invoice or credit note, identified by its number.
     Invoice(String),
 }
 
-/// What is sent.
+/// An entry with its names resolved, ready to send.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
-    /// Unlike that of any other record, of other clusters too.
+    /// Unique among all records, including those of other clusters.
     pub id: String,
     pub body: Body,
 }
@@ -83,20 +84,21 @@ pub(crate) struct Usage {
     pub used: Used,
     pub region: String,
     pub tenant: String,
-    /// Who has the tenant on that day, as it is now: a label that names its customer may be given after the usage.
+    /// The current version of the organisation that owned the tenant on that day. The customer label may be added after
+    /// the usage.
     pub organisation: Option<Arc<v1::Organisation>>,
-    /// The tenant's, over its organisation's.
+    /// The organisation's labels, overridden by the tenant's.
     pub labels: BTreeMap<String, String>,
 }
 
 impl Record {
-    /// None: the facts do not name all of it yet.
+    /// Returns `None` if the facts do not yet name everything in `entry`.
     pub fn of(entry: &Entry, cluster: &str, facts: &Facts) -> Option<Self> {
         let (id, body) = match entry {
             Entry::Used(used) => (&used.id, Body::Usage(Usage::of(used, facts)?)),
             Entry::Invoice(number) => (number, Body::Invoice(facts.invoice(number)?.clone())),
         };
-        // Standard Webhooks joins what it signs by full stops, so an id has none.
+        // Standard Webhooks joins the signed fields with full stops, so an id must not contain any.
         let id = format!("{}-{id}", cluster.get(..8).unwrap_or(cluster)).replace('.', "_");
         Some(Self { id, body })
     }
@@ -115,7 +117,7 @@ impl Record {
         }
     }
 
-    /// When its window begins, or when it was sealed.
+    /// Returns the start of the usage window, or the time at which the invoice was sealed.
     pub fn time(&self) -> Timestamp {
         match &self.body {
             Body::Usage(usage) => usage.used.from,
@@ -123,7 +125,8 @@ impl Record {
         }
     }
 
-    /// All that it says. Quantities and amounts are text: JSON's numbers are floats to most readers.
+    /// Returns the record as JSON. Quantities and amounts are strings, because most readers parse JSON numbers as
+    /// floats.
     pub fn data(&self) -> Value {
         match &self.body {
             Body::Usage(usage) => usage.data(),
@@ -205,7 +208,7 @@ pub(crate) fn rfc3339(time: Timestamp) -> String {
     time.unwrap_or(jiff::Timestamp::MAX).to_string()
 }
 
-/// Keeps a value as people write it.
+/// Serialises a value through `Display` and `FromStr`.
 mod as_text {
     use std::fmt::Display;
     use std::str::FromStr;

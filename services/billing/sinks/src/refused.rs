@@ -1,5 +1,5 @@
-//! Records that a sink keeps to try again: a file beside the state, with a line of JSON for each. One file has those that were refused,
-//! and another the usage of tenants that have no organisation yet.
+//! Stores records for a later retry in JSON Lines files next to the state file. One file holds rejected records, and
+//! another the usage of tenants that have no organisation yet.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
@@ -51,7 +51,7 @@ impl Refused {
             .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
     }
 
-    /// They are on the disk when this returns.
+    /// Appends the records and syncs them to disk.
     pub fn add(&self, refusals: &[Refusal]) -> Result<(), SinkError> {
         if refusals.is_empty() { Ok(()) } else { self.append(refusals).map_err(|error| self.failed(&error)) }
     }
@@ -66,7 +66,7 @@ impl Refused {
             file.seek(SeekFrom::End(-1))?;
             file.read_exact(&mut last)?;
         }
-        // A crash has left half a line.
+        // Terminate a partial line left by a crash.
         if last != *b"\n" {
             lines.push(b'\n');
         }
@@ -78,7 +78,8 @@ impl Refused {
         file.sync_all()
     }
 
-    /// One by one: there may be millions. Half a line is left out, as the position had not passed its record.
+    /// Streams the records, because there may be millions. A partial line is skipped, since the position had not passed
+    /// its record.
     pub fn read(&self) -> Result<impl Iterator<Item = Result<Refusal, SinkError>> + use<>, SinkError> {
         let file = match File::open(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => None,

@@ -1,5 +1,7 @@
-//! What a restore changes of that which was sent. Frames of a region's past incarnation may come after those of the next one were sent on;
-//! then the books are others than they were. What was sent stays, and the difference follows as adjustments, day by day.
+//! Corrects usage that was already sent when a region is restored.
+//!
+//! Frames of a past incarnation may arrive after those of the next one were sent, which changes the ledger. Sent
+//! records stay as they are, and the difference is sent as daily adjustments.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +15,8 @@ use crate::position::{Mending, Position};
 use crate::record::Used;
 use crate::source::{Held, Source};
 
-/// The same for the same position and mending, so that a run which ends in between goes on with the rest.
+/// Computes the adjustments. The result depends only on the position and the repair, so an interrupted run can resume
+/// with the rest.
 pub(crate) async fn adjustments(
     source: &impl Source,
     held: &Held,

@@ -1,4 +1,4 @@
-//! When a sink tries again, and what it says meanwhile.
+//! Retry backoff for sinks, and the events that they report.
 
 use std::time::Duration;
 
@@ -8,19 +8,20 @@ use tokio::time::{Instant, sleep};
 use crate::error::SinkError;
 use crate::state::{StateFile, Trouble};
 
-/// A receiver that asks for a longer pause is asked again after this.
+/// The upper limit on a delay requested by a receiver.
 const LONGEST_ASKED: Duration = Duration::from_secs(3600);
 
-/// How a run goes.
+/// Timing options for a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// End with what the region holds now, or once a sink has failed for so long. None: go on for ever.
+    /// If set, the run ends when it has caught up, or when a sink has been failing for this long. If `None`, it runs
+    /// for ever.
     pub once: Option<Duration>,
-    /// How often the region is asked for more.
+    /// The interval between checks for new frames.
     pub look_every: Duration,
-    /// The longest pause after one failure. It doubles with each.
+    /// The maximum delay after the first failure. It doubles with each further failure.
     pub first_pause: Duration,
-    /// Up to this.
+    /// The upper limit on the doubled delay.
     pub longest_pause: Duration,
 }
 
@@ -32,45 +33,44 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Between half of the step and all of it, so that those who failed together do not come back together.
+    /// Returns a jittered delay between half the step and the full step, so that sinks which failed together do not
+    /// retry together.
     fn pause(&self, failures: u32, random: u8) -> Duration {
         let half = self.first_pause.saturating_mul(1 << failures.min(20)).min(self.longest_pause) / 2;
         half + half * u32::from(random) / 255
     }
 }
 
-/// What a run tells of a sink. Texts may have a receiver's words, and no secret.
+/// An event that a run reports about a sink. Messages may quote a receiver, but never contain secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum News {
-    /// A try has failed.
+    /// An attempt failed and will be retried.
     Failed {
-        /// What it came to.
         why: String,
-        /// When the next one is.
+        /// The delay until the next attempt.
         again_in: Duration,
     },
-    /// It gets on again.
+    /// The sink is making progress again.
     Recovered,
-    /// Records were refused for good, and are kept in a file.
+    /// Records were permanently rejected and stored in a file.
     SetAside {
-        /// How many.
+        /// The number of records.
         records: usize,
-        /// The id of the first.
         first: String,
-        /// What was wrong with that.
+        /// The reason that the first record was rejected.
         why: String,
     },
-    /// Something else that its operator should know.
+    /// Any other information for the operator.
     Note(String),
 }
 
-/// The failures of one sink.
+/// Tracks the failures and backoff of one sink.
 pub(crate) struct Retry<'a> {
     pub sink: &'a str,
     pub state: &'a StateFile,
     pub pace: Pace,
     pub listener: &'a dyn Fn(&str, News),
-    /// Since when, and how many in a row.
+    /// The start and the count of the current run of consecutive failures.
     pub failing: Option<(Instant, u32)>,
 }
 
@@ -79,7 +79,7 @@ impl Retry<'_> {
         (self.listener)(self.sink, news);
     }
 
-    /// Notes a failure, and waits until it is time for the next try.
+    /// Records a failure and sleeps until the next attempt is due.
     pub async fn failed(&mut self, error: SinkError, asked: Option<Duration>) -> Result<(), SinkError> {
         let (since, failures) = self.failing.unwrap_or((Instant::now(), 0));
         self.failing = Some((since, failures.saturating_add(1)));
@@ -89,7 +89,7 @@ impl Retry<'_> {
             state.trouble = Some(Trouble { since, why: why.clone() });
         })?;
         let mut random = [u8::MAX];
-        // Without randomness the pause is whole.
+        // If randomness is unavailable, the full delay is used.
         let _ = aws_lc_rs::rand::fill(&mut random);
         let again_in = self.pace.pause(failures, random[0]) + asked.unwrap_or_default().min(LONGEST_ASKED);
         if self.pace.once.is_some_and(|timeout| since.elapsed() + again_in > timeout) {

@@ -1,4 +1,4 @@
-//! What is done with all sinks of a file: run them, try them, say how they stand.
+//! The entry points for running, checking and reporting on all configured sinks.
 
 use std::path::PathBuf;
 
@@ -16,11 +16,12 @@ use crate::retry::{News, Pace, Retry};
 use crate::source::{Held, Source, part};
 use crate::state::{State, StateFile, Trouble};
 
-/// Runs the sinks side by side. It may be dropped at any time: the next run sends again what was under way.
-/// With [`Pace::once`] it ends, and gives the sinks that did not get through.
+/// Runs the sinks concurrently. The future may be dropped at any time; the next run resends what was in flight. With
+/// [`RunOptions::once`], it finishes and returns the sinks that failed.
 ///
 /// # Errors
-/// A file is of no use, another run has the state, or the cluster is another one or refuses.
+/// Fails if a file is invalid, another run holds the state file, or the cluster is a different one or rejects the
+/// request.
 pub async fn run(
     config: &Config,
     source: &impl Source,
@@ -39,7 +40,7 @@ pub async fn run(
             let ended = Box::pin(Follower::new(source, carrier).follow()).await;
             match (ended, pace.once) {
                 (Err(error), Some(_)) => Ok(Some((sink.name.clone(), error))),
-                // Only what all sinks share ends one that runs for ever: the disk, or the cluster.
+                // In a continuous run, only shared problems with the disk or the cluster end a sink.
                 (ended, _) => ended.map(|()| None),
             }
         });
@@ -48,23 +49,23 @@ pub async fn run(
     Ok(futures::future::try_join_all(followers).await?.into_iter().flatten().collect())
 }
 
-/// What [`check`] has found of a sink.
+/// The result of [`check`] for one sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checked {
-    /// Its name.
+    /// The sink's name.
     pub sink: String,
-    /// What answered, or what is wrong.
+    /// A description of the receiver, or of the problem.
     pub found: Result<String, String>,
 }
 
-/// Tries the stream, and each sink's secret and connection. Sends no usage, and changes no file or table.
+/// Tests access to the stream, and each sink's secret and connection. Sends no usage, and changes no file or table.
 ///
 /// # Errors
-/// The state file is of no use or of another cluster, or the stream cannot be read.
+/// Fails if the state file is invalid or belongs to another cluster, or the stream cannot be read.
 pub async fn check(config: &Config, source: &impl Source) -> Result<Vec<Checked>, SinkError> {
     let held = source.held().await?;
     State::read(config)?.check_cluster(&config.state, &held.cluster)?;
-    // Who may see a stream need not be allowed to read it.
+    // Permission to describe a stream does not imply permission to read it.
     if let Some((&origin, &end)) = held.ends.iter().find(|(_, end)| end.0 > 0) {
         part(source, &held, origin, (end.0 - 1).into(), end).await?;
     }
@@ -76,33 +77,31 @@ pub async fn check(config: &Config, source: &impl Source) -> Result<Vec<Checked>
     Ok(join_all(checks).await)
 }
 
-/// How a sink stands.
+/// The delivery status of a sink.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Standing {
-    /// Its name.
     pub name: String,
-    /// Its kind.
     pub kind: String,
-    /// Records that its receiver took.
+    /// The number of records that the receiver accepted.
     pub sent: u64,
-    /// Records that are not for it.
+    /// The number of records skipped because they do not apply to this sink.
     pub passed_over: u64,
-    /// Records that it refused, and that wait in `refused_file`.
+    /// The number of rejected records that wait in `refused_file`.
     pub set_aside: u64,
-    /// Where they are.
+    /// The file that stores the rejected records.
     pub refused_file: PathBuf,
-    /// All regions' windows that end by then are through. None: no round has ended yet.
+    /// All regions' windows that end by this time are delivered. `None` if no round has finished yet.
     pub through: Option<Timestamp>,
-    /// Frames of system/usage that it has not read. None: the cluster was not asked.
+    /// The number of unread frames in `system/usage`. `None` if the cluster was not queried.
     pub frames_behind: Option<u64>,
-    /// Why it does not get on.
+    /// The failure that is blocking the sink, if any.
     pub trouble: Option<Trouble>,
 }
 
-/// How each sink stands, by the files; a run may go on meanwhile.
+/// Reads each sink's status from its files. Safe to call during a run.
 ///
 /// # Errors
-/// The state file is of no use, or of another cluster.
+/// Fails if the state file is invalid or belongs to another cluster.
 pub fn status(config: &Config, held: Option<&Held>) -> Result<Vec<Standing>, SinkError> {
     let mut state = State::read(config)?;
     if let Some(held) = held {

@@ -1,20 +1,20 @@
-//! Secrets: in a file or a variable, read whenever one is needed, so that it can be replaced without a restart.
+//! Reads secrets from a file or an environment variable on each use, so that they can be rotated without a restart.
 
 use std::fs::File;
 use std::io::Read as _;
 use std::path::PathBuf;
 
-/// No more is read of a file: what is named by mistake may have no end.
+/// Limits the read, because a file that was named by mistake may be endless.
 const READ_BYTES: u64 = 4096;
 
-/// Where a secret is. Errors never say the name: somebody may have written the secret itself in its place.
+/// The location of a secret. Errors omit the name, because it may be the secret itself, entered by mistake.
 #[derive(Clone)]
 pub(crate) enum SecretAt {
     File(PathBuf),
     Variable(String),
 }
 
-/// It has neither `Debug` nor `Display`.
+/// A secret value. Deliberately implements neither `Debug` nor `Display`.
 pub(crate) struct Secret(String);
 
 impl SecretAt {
@@ -48,7 +48,7 @@ impl Secret {
         &self.0
     }
 
-    /// A receiver's words, which may repeat what it was shown.
+    /// Removes the secret from a receiver's response, which may echo it.
     pub fn strike_from(&self, text: &str) -> String {
         self.0
             .lines()

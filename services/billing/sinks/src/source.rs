@@ -1,4 +1,4 @@
-//! Where usage frames come from: a part of one lane at a time, so that nothing stays open or piles up while a sink is down.
+//! Reads usage frames in chunks, one lane at a time, so that nothing stays open or accumulates while a sink is down.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,19 +11,19 @@ use tokio::time::timeout;
 
 use crate::error::SinkError;
 
-/// So much of a lane is read at once.
+/// The approximate amount of a lane that is read at once.
 const PART_BYTES: usize = 4 << 20;
-/// For how long what a region says it holds may fail to come.
+/// How long to wait for a frame that the region claims to store.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a region holds of system/usage.
+/// The part of `system/usage` that a region stores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Held {
     /// The cluster's UUID.
     pub cluster: String,
     /// The stream's id.
     pub stream: StreamId,
-    /// Where each lane ends.
+    /// The end offset of each lane.
     pub ends: BTreeMap<Origin, Offset>,
 }
 
@@ -33,12 +33,13 @@ impl Held {
     }
 }
 
-/// The stream system/usage. A [`Client`] of tenant `system` is one.
+/// A source of the `system/usage` stream, such as a [`Client`] of tenant `system`.
 pub trait Source {
-    /// How much there is now.
+    /// Returns the current end of each lane.
     fn held(&self) -> impl Future<Output = Result<Held, SinkError>>;
 
-    /// The values of a lane from an offset on and before another, which is held: at least one, and a few MiB at most.
+    /// Reads a lane's values in `from..until`, which must be within the extent. Returns at least one value and at most
+    /// a few MiB.
     fn read(
         &self,
         held: &Held,
@@ -52,7 +53,8 @@ impl Source for Client {
     async fn held(&self) -> Result<Held, SinkError> {
         let admin = self.admin();
         let mut lanes = Box::pin(admin.list_lanes(USAGE_STREAM)).await;
-        // The refusal names the grant that lists lanes, and that one does not read them.
+        // The rejection names the grant for listing lanes, which does not allow reading them. Report the missing read
+        // grant instead.
         if let Err(SdkError::Refused(refused)) = &mut lanes
             && refused.reason == Reason::PermissionDenied
             && let Ok(read) =
@@ -82,7 +84,7 @@ impl Source for Client {
         from: Offset,
         until: Offset,
     ) -> Result<Vec<Bytes>, SinkError> {
-        // A subscription is of all lanes: the others begin at their ends.
+        // A subscription covers all lanes, so start the others at their ends.
         let mut cursor = Cursor::start(held.stream);
         held.ends.iter().for_each(|(origin, end)| cursor.set(*origin, Partition(0), *end));
         cursor.set(origin, Partition(0), from);
@@ -120,7 +122,7 @@ fn lacking(origin: Origin, from: Offset, until: Offset) -> SinkError {
     ))
 }
 
-/// The next part of a lane, each value with its offset. Empty: `from` is `until`, or behind it.
+/// Reads the next chunk of a lane, with each value's offset. Empty if `from >= until`.
 pub(crate) async fn part(
     source: &impl Source,
     held: &Held,

@@ -1,4 +1,5 @@
-//! The state file: each sink's position, and how it fares. Written whole, by one run at a time.
+//! The state file, which holds each sink's position and status. It is replaced atomically and locked by one run at a
+//! time.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ const VERSION: u32 = 1;
 pub(crate) struct State {
     version: u32,
     cluster: Option<String>,
-    /// Also those that the configuration names no more: they may come back.
+    /// Includes sinks that are no longer configured, because they may be added back.
     pub sinks: BTreeMap<String, SinkState>,
 }
 
@@ -30,17 +31,17 @@ pub(crate) struct SinkState {
     pub position: Position,
     pub sent: u64,
     pub passed_over: u64,
-    /// All that the regions have used before this is through.
+    /// All regions' usage before this time has been delivered.
     pub through: Timestamp,
     pub trouble: Option<Trouble>,
 }
 
-/// Why a sink does not get on.
+/// An ongoing failure of a sink.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trouble {
-    /// Since when.
+    /// The time of the first consecutive failure.
     pub since: Timestamp,
-    /// What the last try came to. It may have a receiver's words.
+    /// The error of the last attempt. It may quote the receiver.
     pub why: String,
 }
 
@@ -74,7 +75,7 @@ impl State {
         Ok(state)
     }
 
-    /// Positions mean nothing in another cluster's stream.
+    /// Rejects a state file from another cluster, where its positions would be meaningless.
     pub fn check_cluster(&self, path: &Path, cluster: &str) -> Result<(), SinkError> {
         match &self.cluster {
             Some(own) if own != cluster => Err(SinkError::Input(format!(
@@ -87,11 +88,11 @@ impl State {
     }
 }
 
-/// The state of a run, which all its sinks share.
+/// The locked state file, shared by all sinks of a run.
 pub(crate) struct StateFile {
     path: PathBuf,
     state: RefCell<State>,
-    /// A file of its own: the state's is replaced all the time.
+    /// The lock is a separate file, because the state file is replaced on every write.
     _lock: File,
 }
 

@@ -1,29 +1,29 @@
-//! What a receiver makes of records.
+//! The outcomes of offering records to a receiver.
 
 use std::time::Duration;
 
 use crate::position::Position;
 
-/// Whether a record is for a receiver, as far as can be told without asking.
+/// Whether a record can be sent to a receiver, as far as is known without a request.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Fit {
     Yes,
-    /// It has no use for such.
+    /// The record does not apply to this receiver.
     NotItsOwn,
-    /// It needs a customer, and no organisation has the tenant on that day yet.
+    /// The receiver needs a customer, but no organisation owns the tenant on that day yet.
     Unassigned,
-    /// It should have it, and cannot take it.
+    /// The record applies to this receiver but cannot be sent, for the given reason.
     No(String),
 }
 
-/// Why records were not taken.
+/// The reason that a receiver did not accept records.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NotTaken {
-    /// The receiver is down, busy, or wrongly set up: no other record would do better.
+    /// The receiver is down, busy or misconfigured, so any other record would fail too.
     Later { why: String, after: Option<Duration> },
-    /// One of these is wrong in its eyes, and will stay so.
+    /// The receiver permanently rejects at least one of the records.
     Refused(String),
-    /// It keeps the position itself, and has another.
+    /// The receiver stores the position itself, and it differs from the sink's.
     Elsewhere(Position),
 }
 

@@ -47,7 +47,7 @@ pub struct Invoice {
     form: Form,
 }
 
-/// Returns the books of a backup, and the month in which it was made.
+/// Returns the usage ledger of a backup, and the month in which the backup was created.
 async fn books(from: &Backups, number: Option<u64>) -> Result<(Books, Month), Failure> {
     let (mut books, mut folded) = (Books::default(), Ok(()));
     let made_at = meridian_backup::read_usage(&from.place()?, number, &mut |origin, offset, frame| {

@@ -22,7 +22,6 @@ pub struct Args {
     whom: Whom,
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let client = args.whom.client(args.to.backups.timeout)?;
     Place::make(&args.to.backups.place).map_err(to_failure)?;
@@ -66,7 +65,7 @@ pub async fn run(args: Args) -> Outcome {
     Ok(if unseen > 0 || made.incomplete > 0 { Exit::NotSo } else { Exit::Ok })
 }
 
-/// Says what somebody may miss later.
+/// Warns about data that the user may expect in this backup but that it lacks.
 fn say(
     place: &Place,
     number: u64,

@@ -1,4 +1,4 @@
-//! `meridian backup`: copies of streams and catalog outside of the cluster, and back.
+//! `meridian backup`: copies streams and the catalog out of the cluster, and restores them.
 
 mod billing;
 mod create;
@@ -19,10 +19,10 @@ use meridian_terminal::signals::Signals;
 use serde_json::{Value, json};
 
 const LINE_EVERY: Duration = Duration::from_secs(5);
-/// So much of what a backup lacks is printed for people.
+/// The maximum number of items listed in human-readable output.
 const MOST: usize = 10;
 
-/// What to do with backups.
+/// Backup commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Back up all streams, groups, queues, usage and the catalog to a directory or an S3-compatible store.
@@ -47,13 +47,12 @@ pub enum Command {
     Invoice(billing::Invoice),
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => Box::pin(until_told(create::run(args))).await,
         Command::Verify(args) => until_told(verify::run(args)).await,
         Command::Restore(args) => Box::pin(until_told(restore::run(args))).await,
-        // It may end at any moment, also while it asks.
+        // Pruning is safe to kill at any moment, including at the prompt, so it needs no signal handler.
         Command::Prune(args) => prune::run(args).await,
         Command::Usage(args) => Box::pin(billing::usage(args)).await,
         Command::Invoices(args) => Box::pin(billing::invoices(args)).await,
@@ -61,7 +60,7 @@ pub async fn run(command: Command) -> Outcome {
     }
 }
 
-/// Goes on until it is done, or told to end.
+/// Runs `work` until it finishes or a termination signal arrives.
 async fn until_told(work: impl Future<Output = Outcome>) -> Outcome {
     let signals = Signals::listen()?;
     tokio::select! {
@@ -73,7 +72,7 @@ async fn until_told(work: impl Future<Output = Outcome>) -> Outcome {
     }
 }
 
-/// Where backups are, and for how long to wait.
+/// The backup location and the timeout.
 #[derive(Debug, Args)]
 struct Backups {
     /// Backup location: a directory or s3://BUCKET/PREFIX. For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and
@@ -85,7 +84,7 @@ struct Backups {
     timeout: Duration,
 }
 
-/// The same, with the output format.
+/// The backup location, timeout and output format.
 #[derive(Debug, Args)]
 struct Where {
     #[command(flatten)]
@@ -101,7 +100,7 @@ impl Backups {
     }
 }
 
-/// The cluster, and a region of it.
+/// The cluster and region to connect to.
 #[derive(Debug, Args)]
 struct Whom {
     /// Region to connect to, as named in cluster.json. Choose the nearest region.
@@ -132,7 +131,7 @@ fn to_failure(error: BackupError) -> Failure {
     Failure { exit, message: error.to_string() }
 }
 
-/// Says now and then how far it is.
+/// Returns a callback that prints progress at most once per `PROGRESS_INTERVAL`.
 fn telling(done: &'static str) -> impl Fn(Progress) + Sync {
     let said = Mutex::new(Instant::now());
     move |progress| {
@@ -146,7 +145,7 @@ fn telling(done: &'static str) -> impl Fn(Progress) + Sync {
     }
 }
 
-/// Some streams with their events, for people: `default/orders (4,030 events), …`.
+/// Formats streams with their event counts, such as `default/orders (4,030 events), …`.
 fn list(streams: &[EventsOf]) -> String {
     let named = streams.iter().take(MOST).map(|of| format!("{} ({})", of.stream, human::events(of.events)));
     let mut names: Vec<String> = named.collect();
@@ -156,12 +155,12 @@ fn list(streams: &[EventsOf]) -> String {
     names.join(", ")
 }
 
-/// The same for programs.
+/// Converts streams and their event counts to JSON.
 fn rows(streams: &[EventsOf]) -> Vec<Value> {
     streams.iter().map(|of| json!({ "stream": of.stream, "events": of.events })).collect()
 }
 
-/// Says what a backup does not have.
+/// Prints what is missing from a backup.
 fn say_lacking(lacking: &[String]) {
     for what in lacking.iter().take(MOST) {
         eprintln!("meridian: not in the backup: {what}");

@@ -36,7 +36,6 @@ fn parse_last(text: &str) -> Result<NonZeroUsize, String> {
     text.parse().map_err(|_| "expected a number of at least 1: the latest backup is always kept".to_owned())
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let place = args.of.backups.place()?;
     let keep = Keep { last: args.keep_last, within: args.keep_within };

@@ -1,4 +1,4 @@
-//! `meridian backup restore`.
+//! Implements `meridian backup restore`.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::{retention, stream};
 const METERED_ANEW: &str = "metering restarts from zero: run `meridian backup usage` and `meridian backup invoices` to see \
      earlier usage and invoices";
 
-/// `backup restore`.
+/// Arguments for `backup restore`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -42,7 +42,6 @@ pub struct Args {
     whom: Whom,
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let patience = args.from.backups.timeout;
     let client = args.whom.client(patience)?;
@@ -151,13 +150,13 @@ pub async fn run(args: Args) -> Outcome {
     Ok(if has_failed { Exit::NotSo } else { Exit::Ok })
 }
 
-/// `, 1 organisation, 2 quotas`: those of which there are any.
+/// Formats the non-zero counts of restored billing objects, such as `, 1 organisation, 2 quotas`.
 fn terms(terms: TermsBack) -> String {
     let some = terms.counts().into_iter().filter(|(count, _)| *count > 0);
     some.map(|(count, thing)| format!(", {}", human::counted(count as u64, thing))).collect()
 }
 
-/// `, 2 groups and queues`, or nothing.
+/// Formats a group count such as `, 2 groups and queues`. Returns an empty string for zero.
 fn groups(count: usize) -> String {
     match count {
         0 => String::new(),
@@ -170,7 +169,7 @@ fn findings(all: &[Finding]) -> Vec<Value> {
     all.iter().map(|finding| json!({ "stream": finding.stream, "what": finding.what })).collect()
 }
 
-/// Says what did not come back, and how to go on.
+/// Prints everything that was not fully restored, and how to proceed.
 fn say(Restored { passed_by, damaged, too_large, refused, groups, .. }: &Restored) {
     for (group, events) in &groups.repeated {
         let events = human::events(*events);
@@ -201,7 +200,8 @@ fn say(Restored { passed_by, damaged, too_large, refused, groups, .. }: &Restore
     }
 }
 
-/// What comes back into a stream that is there would go again if that kept less than it did.
+/// Fails if an existing stream has shorter retention than in the backup, because the restored events would be deleted
+/// again.
 fn check_kept(plan: &Plan) -> Result<(), Failure> {
     let keeps_less = plan.streams.iter().filter(|of| {
         matches!(of.state, State::Empty | State::Begun(_))

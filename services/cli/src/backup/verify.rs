@@ -1,4 +1,4 @@
-//! `meridian backup verify`.
+//! Implements `meridian backup verify`.
 
 use meridian_backup::{Finding, Verified};
 use meridian_terminal::exit::{Exit, Outcome};
@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::{Where, Whom, say_lacking, telling, to_failure};
 
-/// `backup verify`.
+/// Arguments for `backup verify`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -22,7 +22,6 @@ pub struct Args {
     whom: Whom,
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let patience = args.from.backups.timeout;
     let client = args.against_cluster.then(|| args.whom.client(patience)).transpose()?;

@@ -1,4 +1,5 @@
-//! Names that a cluster knows, for the shell: of streams, groups, regions and nodes. Where it does not answer at once there are none.
+//! Completion candidates fetched from the cluster, such as stream, group, region and node names. There are none if the
+//! cluster responds slowly.
 
 use std::time::Duration;
 
@@ -12,10 +13,9 @@ use meridian_sdk::v1::{
 };
 use meridian_terminal::exit::Failure;
 
-/// Nobody waits longer for a press of Tab.
+/// Maximum time that a Tab press waits for the cluster.
 const ANSWER_WITHIN: Duration = Duration::from_millis(900);
 
-/// The streams.
 pub fn streams() -> Vec<CompletionCandidate> {
     let names = ask(|_, client| async move {
         let streams = client.admin().list_streams().await?;
@@ -24,12 +24,12 @@ pub fn streams() -> Vec<CompletionCandidate> {
     names.into_iter().map(CompletionCandidate::new).collect()
 }
 
-/// The consumer groups; where the line names their stream already, of that alone.
+/// Returns the consumer groups, limited to one stream if the command line already names it.
 pub fn groups() -> Vec<CompletionCandidate> {
     groups_that(|_| true)
 }
 
-/// Those that are work queues.
+/// Returns the groups that are work queues.
 pub fn queues() -> Vec<CompletionCandidate> {
     groups_that(|group| group.is_queue)
 }
@@ -50,7 +50,6 @@ fn groups_that(are_meant: impl Fn(&GroupSummary) -> bool) -> Vec<CompletionCandi
     groups.into_iter().map(candidate).collect()
 }
 
-/// The regions.
 pub fn regions() -> Vec<CompletionCandidate> {
     let names = ask(|_, client| async move {
         let topology = client.admin().topology().await?;
@@ -59,7 +58,7 @@ pub fn regions() -> Vec<CompletionCandidate> {
     names.into_iter().map(CompletionCandidate::new).collect()
 }
 
-/// The nodes, by name where they have one.
+/// Returns the node names, or the ID for a node without a name.
 pub fn nodes() -> Vec<CompletionCandidate> {
     let nodes = ask(|target, client| async move {
         let topology: GetTopologyResponse = client.admin().topology().await?;
@@ -73,7 +72,7 @@ pub fn nodes() -> Vec<CompletionCandidate> {
     nodes.into_iter().map(with_region).collect()
 }
 
-/// Those that a grant or a key can be for and that have a row. Only who manages them sees them.
+/// Returns the service accounts, the only principals that can be listed. Listing requires permission to manage them.
 pub fn principals() -> Vec<CompletionCandidate> {
     let accounts = ask(|_, client| async move { Ok(client.admin().list_service_accounts().await?) });
     let candidate = |account: ServiceAccount| {
@@ -83,19 +82,17 @@ pub fn principals() -> Vec<CompletionCandidate> {
     accounts.into_iter().map(candidate).collect()
 }
 
-/// The tenants.
 pub fn tenants() -> Vec<CompletionCandidate> {
     let all = ask(|_, client| async move { Ok(client.admin().list_tenants().await?) });
     all.into_iter().map(|tenant| CompletionCandidate::new(tenant.name)).collect()
 }
 
-/// The organisations.
 pub fn organisations() -> Vec<CompletionCandidate> {
     let all = ask(|_, client| async move { Ok(client.admin().list_organisations().await?) });
     all.into_iter().map(|organisation| CompletionCandidate::new(organisation.name)).collect()
 }
 
-/// The budgets of the organisation that the line names.
+/// Returns the budgets of the organisation named on the command line.
 pub fn budgets() -> Vec<CompletionCandidate> {
     let request = ListBudgetsRequest { without_spend: true, ..ListBudgetsRequest::default() };
     let all = ask(|_, client| async move { Ok(client.admin().list_budgets(request).await?) });
@@ -105,13 +102,12 @@ pub fn budgets() -> Vec<CompletionCandidate> {
     its.map(|budget| CompletionCandidate::new(budget.name)).collect()
 }
 
-/// The rate cards.
 pub fn rate_cards() -> Vec<CompletionCandidate> {
     let all = ask(|_, client| async move { Ok(client.admin().list_rate_cards().await?) });
     all.into_iter().map(|card| CompletionCandidate::new(card.name)).collect()
 }
 
-/// The numbers of sealed invoices and credit notes.
+/// Returns the numbers of sealed invoices and credit notes.
 pub fn invoices() -> Vec<CompletionCandidate> {
     let all = ask(|_, client| async move {
         Ok(client.admin().list_invoices(ListInvoicesRequest::default()).await?)
@@ -122,23 +118,21 @@ pub fn invoices() -> Vec<CompletionCandidate> {
     all.into_iter().map(candidate).collect()
 }
 
-/// The roles.
 pub fn roles() -> Vec<CompletionCandidate> {
     Role::ALL.iter().map(|role| CompletionCandidate::new(role.as_str())).collect()
 }
 
-/// The permissions.
 pub fn permissions() -> Vec<CompletionCandidate> {
     Permission::ALL.iter().map(|permission| CompletionCandidate::new(permission.as_str())).collect()
 }
 
-/// The user's contexts.
+/// Returns the names of the user's saved contexts.
 pub fn contexts() -> Vec<CompletionCandidate> {
     let known = contexts::load(&variable).unwrap_or_default();
     known.iter().map(|(name, _)| CompletionCandidate::new(name.to_string())).collect()
 }
 
-/// The line that is being written.
+/// Returns the words of the command line being completed.
 fn words() -> Vec<String> {
     std::env::args().skip_while(|word| word != "--").skip(1).collect()
 }

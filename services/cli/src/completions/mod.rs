@@ -1,5 +1,5 @@
-//! Completion of command lines. The shell's script asks this same program at each press of Tab, so that it also knows the
-//! streams, regions and nodes of the cluster.
+//! Shell completion. The shell script calls this binary on every Tab press, so it can also complete the names of
+//! streams, regions and nodes.
 
 mod candidates;
 
@@ -15,12 +15,12 @@ use self::candidates::{
 };
 
 const PROGRAM: &str = "meridian";
-/// Set by the script: the shell that asks.
+/// Environment variable that the completion script sets to the name of the shell.
 const VARIABLE: &str = "MERIDIAN_COMPLETE";
 
-/// clap's own script for bash gives the words as bash takes them apart, at `:` and `=` too: `http://a:1` comes in five pieces, and what
-/// is proposed for the last one replaces that alone. Here what stands together in the line is one word, and of each proposal only what is
-/// behind the last piece is given.
+/// Replaces clap's bash script, which passes words as bash splits them, including at `:` and `=`. There `http://a:1`
+/// arrives in five pieces and a candidate replaces only the last. This script joins adjacent pieces into one word, and
+/// strips the preceding pieces from each candidate.
 const BASH: &str = r#"_meridian() {
     local rest=${COMP_LINE:0:COMP_POINT} words=() last=-1 piece gap i
     for ((i = 0; i <= COMP_CWORD; i++)); do
@@ -49,12 +49,13 @@ const BASH: &str = r#"_meridian() {
 complete -o bashdefault -o nosort -F _meridian meridian 2> /dev/null || complete -o bashdefault -F _meridian meridian
 "#;
 
-/// As a file `_meridian` among its functions zsh reads the script when it is first asked, and wants the answer at once.
+/// When the script is autoloaded as `_meridian`, zsh reads it on the first completion and expects candidates from that
+/// same call.
 const ZSH_AUTOLOAD: &str = "
 [[ $funcstack[1] != _meridian ]] || _clap_dynamic_completer_meridian \"$@\"
 ";
 
-/// `meridian completions`.
+/// Arguments for `meridian completions`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Shell to generate the script for.
@@ -69,7 +70,7 @@ enum Shell {
     Fish,
 }
 
-/// Prints the script that the shell is to read.
+/// Prints the completion script for the selected shell.
 pub fn run(args: &Args) -> Outcome {
     let shell: &dyn EnvCompleter = match args.shell {
         Shell::Bash => {
@@ -90,14 +91,14 @@ pub fn run(args: &Args) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// Answers the shell's script and ends, if that is who asks.
+/// Prints the candidates and exits if the completion script started this process.
 pub fn answer(command: fn() -> Command) {
     CompleteEnv::with_factory(|| with_candidates(command())).var(VARIABLE).complete();
 }
 
-/// Tells by what a value is called which names are meant.
+/// Attaches a candidate source to each argument, selected by its value name.
 fn with_candidates(command: Command) -> Command {
-    // The last name is that of what is to be made.
+    // The last positional argument of `create` and `add` is a new name, so it has no candidates.
     let makes = ["create", "add"].contains(&command.get_name());
     let is_new = command.get_positionals().last().filter(|_| makes).map(|arg| arg.get_id().clone());
     let with = |arg: Arg| {

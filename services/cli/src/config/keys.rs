@@ -1,51 +1,47 @@
-//! The keys of `node.toml`, as their definitions describe them: doc comments, types and defaults of `NodeConfig`.
+//! Describes the keys of `node.toml`, using the doc comments, types and defaults in the schema of `NodeConfig`.
 
 use meridian_node::config::NodeConfig;
 use schemars::generate::SchemaSettings;
 use serde_json::Value;
 
-/// A table of the file.
+/// A TOML table in `node.toml`.
 #[derive(Debug)]
 pub struct Section {
-    /// As in `[limits]` or `[[cluster.nodes]]`.
+    /// Table header, such as `[limits]` or `[[cluster.nodes]]`.
     pub header: String,
-    /// What it is about.
     pub what: String,
-    /// Its keys.
     pub keys: Vec<Key>,
-    /// The type of values whose keys the file's author chooses.
+    /// Type of the values, if the table accepts user-defined keys.
     pub any_key: Option<String>,
 }
 
-/// A key.
+/// A configuration key.
 #[derive(Debug)]
 pub struct Key {
-    /// Its name.
     pub name: String,
-    /// Its type, in a word.
+    /// Human-readable type, such as `number` or `duration`.
     pub kind: String,
-    /// What holds where it is not set.
+    /// Behaviour if the key is not set.
     pub unset: Unset,
-    /// A value, as it is written.
+    /// Example value in TOML syntax.
     pub example: Option<String>,
-    /// What it does.
     pub what: String,
 }
 
-/// What holds where a key is not set.
+/// The behaviour of a key that is not set.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Unset {
-    /// The file is refused.
+    /// The file is rejected without the key.
     Refused,
-    /// Nothing.
+    /// The key is optional and has no default.
     Nothing,
-    /// This value, as it is written.
+    /// The default value, in TOML syntax.
     Value(String),
-    /// What these words say: it depends on the machine.
+    /// The default depends on the machine and is described in words.
     Words(String),
 }
 
-/// Every table, in the order of the definitions.
+/// Returns all tables in definition order.
 pub fn sections() -> Vec<Section> {
     let schema = |settings: SchemaSettings| {
         let settings = settings.with(|settings| settings.inline_subschemas = true);
@@ -61,7 +57,8 @@ pub fn sections() -> Vec<Section> {
     sections
 }
 
-/// Properties are sorted by name; only the list of those that are always written keeps the order of the definition.
+/// Returns the property names in definition order. The schema sorts properties by name; only the `required` list of the
+/// serialisation schema keeps the original order.
 fn names<'a>(read: &'a Value, written: &'a Value) -> Vec<&'a str> {
     let always = written["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let mut names: Vec<&str> = always.collect();
@@ -97,10 +94,10 @@ fn key(name: &str, schema: &Value, is_required: bool) -> Key {
     let unset = match (&schema["x-default"], &schema["default"]) {
         (Value::String(words), _) => Unset::Words(words.clone()),
         (_, Value::Null) if is_required => Unset::Refused,
-        // What equals its type's own default is left out of the schema, as it is of a file.
+        // A value equal to its type's default is omitted from the schema, as it is from a serialised file.
         (_, Value::Null) if schema["type"] == "boolean" => Unset::Value("false".to_owned()),
         (_, Value::Null) => Unset::Nothing,
-        // Text, numbers and truth look in TOML as they do in JSON.
+        // Strings, numbers and booleans have the same syntax in TOML and JSON.
         (_, value) => Unset::Value(value.to_string()),
     };
     let example = schema["examples"].get(0).map(Value::to_string);
@@ -108,7 +105,7 @@ fn key(name: &str, schema: &Value, is_required: bool) -> Key {
 }
 
 fn kind(schema: &Value) -> String {
-    // A choice that may be absent is this, or null.
+    // An optional enum is `anyOf` the enum and null.
     if let Some(choice) = schema["anyOf"].get(0) {
         return kind(choice);
     }
@@ -116,7 +113,7 @@ fn kind(schema: &Value) -> String {
         let names: Vec<String> = variants.iter().map(|variant| format!("`{}`", variant["const"])).collect();
         return names.join(" or ");
     }
-    // One that may be absent is of two types, this one and null.
+    // An optional value has two types: its own and null.
     let kind = schema["type"].get(0).unwrap_or(&schema["type"]);
     match (schema["format"].as_str(), kind.as_str()) {
         (Some(unit @ ("size" | "duration")), _) => unit.to_owned(),
@@ -129,7 +126,7 @@ fn kind(schema: &Value) -> String {
     }
 }
 
-/// A doc comment as one line.
+/// Returns the schema's doc comment as a single line.
 fn description(schema: &Value) -> String {
     let text = schema["description"].as_str().unwrap_or_default();
     text.split_whitespace().collect::<Vec<_>>().join(" ")

@@ -1,4 +1,4 @@
-//! `meridian config`: what a `node.toml` may say.
+//! Implements `meridian config`, which prints an example `node.toml` and validates configuration files.
 
 pub mod keys;
 
@@ -13,7 +13,7 @@ use meridian_tls::TlsError;
 
 use self::keys::{Key, Unset, sections};
 
-/// The width of comments.
+/// Line width at which comments in the example are wrapped.
 const WIDTH: usize = 100;
 
 const HEAD: &str = "\
@@ -35,7 +35,6 @@ pub enum Command {
     },
 }
 
-/// Runs the command.
 pub fn run(command: &Command) -> Outcome {
     match command {
         Command::Example => output::text(&example())?,
@@ -52,7 +51,8 @@ pub fn run(command: &Command) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// The errors in one configuration. A file that cannot be read is no error: the configuration may be for another machine.
+/// Returns the errors in one configuration. An unreadable TLS file is not an error, because the configuration may be
+/// for another machine.
 fn problems(file: &Path) -> Vec<String> {
     let config = match NodeConfig::load(file) {
         Ok(config) => config,
@@ -69,13 +69,13 @@ fn problems(file: &Path) -> Vec<String> {
     problems
 }
 
-/// A `node.toml` that says nothing but what must be said, and shows the rest in comments.
+/// Generates a `node.toml` that sets only the required keys and shows the others as comments.
 pub fn example() -> String {
     let mut text = HEAD.to_owned();
     for section in sections() {
         let keys: Vec<(&Key, String)> =
             section.keys.iter().filter_map(|key| Some((key, line(key)?))).collect();
-        // What has neither a default nor an example is not for everybody.
+        // Keys with neither a default nor an example are not for general use, so such sections are omitted.
         if keys.is_empty() {
             continue;
         }
@@ -96,7 +96,7 @@ fn line(key: &Key) -> Option<String> {
     }
 }
 
-/// Text as comment lines.
+/// Wraps text into TOML comment lines.
 fn comment(text: &str) -> String {
     let mut lines = vec!["#".to_owned()];
     for word in text.split(' ') {
@@ -126,7 +126,7 @@ mod tests {
         let plain = parse(&filled).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(plain.limits, Default::default());
 
-        // What is commented out says its default, or an example that is good. Founders advertise nothing.
+        // Each commented-out key shows its default or a valid example. Founders do not set the `advertise_` keys.
         let with = |is_wanted: &dyn Fn(&str) -> bool| {
             let line = |line| match uncommented(line) {
                 Some(key) if is_wanted(key) => key,
@@ -159,7 +159,7 @@ mod tests {
         assert!(found.contains("admin listener") && found.contains("admin.key is encrypted"), "{found}");
     }
 
-    /// The key of a line that is commented out.
+    /// Returns the assignment in a commented-out key line, or `None` for any other line.
     fn uncommented(line: &str) -> Option<&str> {
         line.strip_prefix('#').filter(|key| !key.starts_with(' '))
     }

@@ -1,4 +1,5 @@
-//! Says so where reading up to an end waits for an open transaction: that may take minutes, and looks like nodes that do not answer.
+//! Reports open transactions that block a read up to an end offset. The wait can take minutes and would otherwise look
+//! like unresponsive nodes.
 
 use std::time::Duration;
 
@@ -8,10 +9,10 @@ use meridian_types::{Cursor, Lane, Offset};
 
 use crate::region_names::region_names;
 
-/// Most transactions end sooner, and are not worth a word.
+/// Most transactions finish within this time and need no notice.
 const TELL_AFTER: Duration = Duration::from_secs(2);
 
-/// Waits for a reading that goes up to `end`, if it has one, and tells meanwhile what holds it up.
+/// Awaits `reading`. If it has an `end`, reports the open transactions that block it in the meantime.
 pub(super) async fn telling<T>(
     client: &Client,
     stream: &str,
@@ -31,7 +32,7 @@ pub(super) async fn telling<T>(
 
 async fn tell(client: &Client, stream: &str, end: &Cursor) {
     tokio::time::sleep(TELL_AFTER).await;
-    // Of nodes that do not answer the reading tells.
+    // Ignore errors: the read itself reports unreachable nodes.
     let open = client.open_transactions(stream).await.unwrap_or_default();
     if open.is_empty() {
         return;
@@ -42,7 +43,7 @@ async fn tell(client: &Client, stream: &str, end: &Cursor) {
     }
 }
 
-/// A line for each of these transactions that began before the end.
+/// Returns one message for each open transaction that started before `end`.
 fn told(open: &[(Lane, Offset)], end: &Cursor, regions: &Regions) -> Vec<String> {
     let before = open.iter().filter(|(lane, first)| *first < end.next(lane.origin, lane.partition));
     let lines = before.map(|(Lane { partition, origin, .. }, first)| {

@@ -1,4 +1,5 @@
-//! `meridian consume --group`: reads as a member of a consumer group. Only what was written out is committed.
+//! Implements `meridian consume --group`, which reads as a member of a consumer group. Events are committed only after
+//! they are flushed to stdout.
 
 use std::collections::HashSet;
 use std::io::{self, Write as _};
@@ -15,9 +16,9 @@ use tokio::time::{Instant, sleep_until};
 use super::{Args, Goal, Printer, held_up};
 use crate::transaction::reporting_stalls;
 
-/// What was printed for so long may come again after a crash.
+/// Events printed within this interval may be delivered again after a crash.
 const COMMIT_EVERY: Duration = Duration::from_secs(5);
-/// The same where it ends once all is handled: after each commit it looks whether that is so.
+/// Commit interval with `--until-caught-up`. The group's progress is checked after each commit.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 pub async fn run(args: &Args, group: &str) -> Outcome {
@@ -29,7 +30,7 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
     if let Some(scope) = args.scope {
         options = options.scope(GroupScope::from(scope));
     }
-    // Asked before it joins: who joins and then fails keeps the others waiting.
+    // Fetch the end before joining, because a member that joins and then fails blocks the others.
     let end = match args.until_caught_up {
         true => {
             let latest = client.latest(&args.stream).await;
@@ -48,7 +49,7 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
         held_up::telling(&client, &args.stream, end.as_ref(), reporting_stalls(stalls, reading)).await;
     let outcome = match ended {
         Ok(exit) => commit(&mut consumer, &mut printer).await.map(|()| exit),
-        // What may not have been read by anybody comes again.
+        // Do not commit after a failure, so that possibly unread events are redelivered.
         Err(failure) => Err(failure),
     };
     let closed = consumer.close().await;
@@ -84,7 +85,7 @@ async fn read(
             }
             next_commit = Instant::now() + pause;
         }
-        // As long as there is more at hand it is only collected; then written out, before waiting for more.
+        // Buffer output while events are ready, and flush before waiting for more.
         let item = match consumer.next_item().now_or_never() {
             Some(item) => item,
             None => {
@@ -104,7 +105,7 @@ async fn read(
                 left -= 1;
             }
             Ok(Some(GroupItem::Gap(gap))) => printer.gap(&gap).await?,
-            // The last moment for it: others go on behind what is committed.
+            // This is the last chance to commit: the new owner resumes from the committed position.
             Ok(Some(GroupItem::Revoking(_))) => commit(consumer, printer).await?,
             Ok(Some(_)) => {}
             Ok(None) => break,
@@ -115,15 +116,15 @@ async fn read(
 }
 
 impl Goal {
-    /// The group's members together have come so far.
+    /// Removes the lanes that the group as a whole has finished.
     fn pass_group(&mut self, group: &v1::Group) {
-        // What was dropped before anybody read it moves no cursor, and is no lag either.
+        // Events deleted before they were read do not advance the cursor, but do not count as lag either.
         let is_done = |row: &&v1::GroupPartition| row.lag.as_ref().is_some_and(|lag| lag.events == 0);
         let done: HashSet<u32> = group.partitions.iter().filter(is_done).map(|row| row.partition).collect();
         let cursor = Cursor::from_bytes(&group.cursor).ok();
         self.0.retain(|lane, next| {
             let is_passed = cursor.as_ref().is_some_and(|cursor| {
-                // A stream that was made anew has nothing of what there was.
+                // A recreated stream has none of the old stream's events.
                 cursor.stream != lane.stream || cursor.next(lane.origin, lane.partition) >= *next
             });
             !is_passed && !done.contains(&lane.partition.0)
@@ -131,13 +132,14 @@ impl Goal {
     }
 }
 
-/// Writes out what was printed, and has the group go on behind it.
+/// Flushes the output, then commits the group's position.
 async fn commit(consumer: &mut GroupConsumer, printer: &mut Printer) -> Result<(), Failure> {
     printer.out.flush().map_err(output::failed)?;
     consumer.commit().await.or_else(go_on_after)
 }
 
-/// Others may have taken over what this member had, as while nobody read on: it joins anew with the next event that it asks for.
+/// Logs and ignores the loss of partitions to other members, for example after stdout was blocked. The member rejoins
+/// on its next read.
 fn go_on_after(error: GroupError) -> Result<(), Failure> {
     match error {
         GroupError::HandledTooLong { .. } | GroupError::Lost { .. } => {
@@ -148,7 +150,7 @@ fn go_on_after(error: GroupError) -> Result<(), Failure> {
     }
 }
 
-/// Whoever stands by would else wait without knowing for what.
+/// Tells a standby member which region is active, so that the user knows why no events arrive.
 fn tell_who_works(now: Option<String>, told: &mut Option<String>) {
     if now != *told {
         if let Some(region) = &now {
@@ -172,7 +174,7 @@ mod tests {
         cursor
     }
 
-    /// A group of a stream with three partitions, and how many events it has not handled of each.
+    /// Returns a group on a three-partition stream, with the given lag for each partition.
     fn group(cursor: &Cursor, left: [u64; 3]) -> v1::Group {
         let partitions = (0..).zip(left).map(|(partition, events)| v1::GroupPartition {
             partition,

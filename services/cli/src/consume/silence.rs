@@ -1,4 +1,5 @@
-//! Why a reader that is to catch up has got nothing for so long: a quota, or a region without a majority.
+//! Explains why `--until-caught-up` timed out without events: either a quota was reached, or the region has no
+//! majority.
 
 use std::time::Duration;
 
@@ -6,10 +7,10 @@ use meridian_sdk::{Client, SdkError, v1};
 use meridian_terminal::exit::{Exit, Failure};
 use meridian_terminal::{human, near};
 
-/// The limits that readers wait for.
+/// The quota limits that throttle readers.
 const OF_READERS: [&str; 3] = ["egress_bytes_per_second", "requests_per_second", "connections"];
 
-/// Asks for the quotas of the reader's tenant and its own, as far as it may see them.
+/// Builds the timeout error from the quotas of the reader's tenant and principal, if it has permission to see them.
 pub(super) async fn why(client: &Client, waited: Duration) -> Failure {
     let quotas = async {
         let (admin, tenant) = (client.admin(), client.tenant().await?.to_string());
@@ -37,7 +38,7 @@ fn told(quotas: &[v1::QuotaStanding], waited: Duration) -> Failure {
         Some(reached) => {
             (Exit::Refused, format!("because {reached}. Check `meridian quota list`, or increase --timeout"))
         }
-        // A node whose region has no majority reads out what it holds, and can't tell whether that is all.
+        // A node in a region without a majority serves its stored events, but cannot confirm that there are no more.
         None => (
             Exit::Unreachable,
             "and the stream may have more events. Check `meridian node list` for nodes that are down, \

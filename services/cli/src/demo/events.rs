@@ -1,4 +1,4 @@
-//! What the demo publishes: a file's events, or orders of a shop that sells in every region.
+//! Event sources for the demo: a file, or generated orders of a shop that sells in every region.
 
 use std::path::{Path, PathBuf};
 
@@ -8,12 +8,13 @@ use meridian_terminal::exit::Failure;
 use meridian_types::murmur2;
 use tokio::sync::mpsc;
 
-/// Where events come from. Each is published in one region; all events of a key in the same one.
+/// The source of the demo's events. Each event is published in one region, and all events with the same key in the same
+/// region.
 #[derive(Clone, Debug)]
 pub struct Source {
-    /// For people.
+    /// Description shown to the user.
     pub name: String,
-    /// How many events each region publishes.
+    /// Number of events that each region publishes.
     pub counts: Vec<u64>,
     kind: Kind,
 }
@@ -25,7 +26,8 @@ enum Kind {
 }
 
 impl Source {
-    /// A file's events. It is read once here: a broken line is told before anything is published.
+    /// Creates a source from a file. The file is read once here, so that an invalid line is reported before anything is
+    /// published.
     pub async fn file(path: &Path, key_field: Option<String>, regions: usize) -> Result<Self, Failure> {
         let mut counts = vec![0; regions];
         let mut lines = Input::open(path)?.read(reading(&key_field));
@@ -44,14 +46,14 @@ impl Source {
         Ok(Self { name, counts, kind: Kind::File { path: path.to_owned(), key_field } })
     }
 
-    /// Made events.
+    /// Creates a source of `total` generated events, split evenly between the regions.
     pub fn made(total: u64, regions: usize) -> Self {
         let regions = regions as u64;
         let counts = (0..regions).map(|i| total / regions + u64::from(i < total % regions)).collect();
         Self { name: "a simulated shop".to_owned(), counts, kind: Kind::Made }
     }
 
-    /// The events of one region, in order.
+    /// Returns the events of one region, in order.
     pub fn read(&self, region: usize, name: &str) -> Result<Events, Failure> {
         match &self.kind {
             Kind::File { path, key_field } => Ok(Events::File {
@@ -67,23 +69,23 @@ impl Source {
 
 /// The events of one region.
 pub enum Events {
-    /// Those of a file that are its own.
+    /// The lines of a file that are assigned to this region.
     File {
-        /// All of them.
+        /// All lines of the file, before filtering by region.
         lines: mpsc::Receiver<Result<Vec<Line>, Broken>>,
-        /// For messages.
+        /// Path of the file, for error messages.
         path: PathBuf,
-        /// Whose are wanted.
+        /// Index of this region.
         region: usize,
-        /// Among how many.
+        /// Total number of regions.
         regions: usize,
     },
-    /// So many more of a shop.
+    /// A generator and the number of events it has yet to produce.
     Made(Shop, u64),
 }
 
 impl Events {
-    /// The next events; none: the end.
+    /// Returns the next chunk of events, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Vec<Line>>, Failure> {
         match self {
             Self::File { lines, path, region, regions } => match lines.recv().await {
@@ -120,11 +122,11 @@ fn region_of(line: &Line, regions: usize) -> usize {
     (hash % regions as u64) as usize
 }
 
-/// A shop: orders that are placed, paid, packed, shipped and delivered, in that order for each of them.
+/// Generates order events. Each order is placed, paid, packed, shipped and delivered, in that sequence.
 pub struct Shop {
     region: String,
     random: SplitMix,
-    /// Orders under way: number, customer, amount in cents, step.
+    /// Orders in progress, as (number, customer, amount in cents, step).
     open: Vec<(u64, u64, u64, usize)>,
     orders: u64,
     events: u64,
@@ -133,7 +135,7 @@ pub struct Shop {
 const STEPS: [&str; 5] = ["placed", "paid", "packed", "shipped", "delivered"];
 const GOODS: [&str; 8] =
     ["lamp", "kettle", "bicycle", "notebook", "raincoat", "headphones", "atlas", "coffee, 1 kg"];
-/// Orders under way at once.
+/// Maximum number of orders in progress at a time.
 const OPEN: usize = 500;
 
 impl Shop {
@@ -169,7 +171,7 @@ impl Shop {
     }
 }
 
-/// Steele, Lea and Flood's SplitMix64: enough randomness for a shop, and the same in every run.
+/// Steele, Lea and Flood's SplitMix64 generator, which gives the same events in every run.
 struct SplitMix(u64);
 
 impl SplitMix {

@@ -1,5 +1,5 @@
-//! `meridian demo`: three regions over a simulated WAN, events published in all of them at once, one region's process
-//! killed half way, and at the end the proof that every region holds the same bytes.
+//! Implements `meridian demo`. It publishes in three regions over a simulated WAN, kills one region's process halfway,
+//! and finally verifies that all regions store the same bytes.
 
 mod events;
 mod publish;
@@ -32,14 +32,14 @@ const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 const WAN: &str = "us-eu=80ms,us-ap=120ms,eu-ap=150ms";
 const STREAM: &str = "demo";
 const PARTITIONS: u32 = 4;
-/// The one that is killed.
+/// The region whose node is killed during the demo.
 const VICTIM: &str = "eu";
-/// For how long it is dead at least.
+/// Minimum time before the killed node is restarted.
 const DEAD_FOR: Duration = Duration::from_secs(5);
-/// How long anything may take that should take seconds.
+/// Generous timeout for steps that normally take seconds.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// `meridian demo`.
+/// Arguments for `meridian demo`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// File of events to publish, in any format that `publish --file` accepts. Default: generated events.
@@ -60,7 +60,6 @@ pub struct Args {
     data: Option<PathBuf>,
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let stop = CancellationToken::new();
     Signals::stopping(stop.clone())?;
@@ -113,7 +112,7 @@ impl Demo {
         outcome
     }
 
-    /// Everything between the start of the world and its end.
+    /// Runs the demo's steps on the started cluster.
     async fn act(&self, args: &Args, source: Source) -> Outcome {
         let settings = StreamSettings { partitions: PARTITIONS, ..StreamSettings::default() };
         self.clients[0].admin().create_stream(STREAM, settings).await?;
@@ -144,7 +143,8 @@ impl Demo {
         self.prove(total).await
     }
 
-    /// Measures each link before anything is published; less than was asked for is no WAN.
+    /// Measures each link before publishing. Fails if a round trip is shorter than configured, since the WAN is then
+    /// not simulated.
     async fn round_trips(&self) -> Result<(), Failure> {
         let asked: WanTable = wan()?;
         let regions = names()?;
@@ -174,7 +174,7 @@ impl Demo {
         Err(Failure { exit: Exit::NotSo, message })
     }
 
-    /// Half way, kills a region's process; lets the others go on; starts it again.
+    /// Kills one region's node halfway through, waits for the other regions to make progress, and restarts the node.
     async fn play(&self, publishing: &Publishing, total: u64) -> Result<(), Failure> {
         let at = REGIONS.iter().position(|region| *region == VICTIM).unwrap_or_default();
         let node = format!("{VICTIM}-1");
@@ -203,7 +203,7 @@ impl Demo {
         Ok(())
     }
 
-    /// Until each region holds every event.
+    /// Waits until every region stores all events.
     async fn catch_up(&self, total: u64) -> Result<(), Failure> {
         let begun = Instant::now();
         self.screen.say("all events are acknowledged; waiting until every region has mirrored them");
@@ -229,7 +229,7 @@ impl Demo {
         }
     }
 
-    /// The stored bytes of every copy of every lane, compared.
+    /// Compares the stored bytes of every lane across all regions.
     async fn prove(&self, total: u64) -> Outcome {
         let copies: Vec<_> = REGIONS
             .iter()
@@ -283,7 +283,7 @@ async fn start(folder: &Path, screen: &Arc<Screen>) -> Result<World, Failure> {
     let printer = Arc::clone(screen);
     tokio::spawn(async move {
         while let Some(event) = events.recv().await {
-            // What the demo does itself it says itself.
+            // Print only startup events. The demo reports its own kill and restart.
             if matches!(
                 event,
                 DevEvent::Ready { .. } | DevEvent::NotReady { .. } | DevEvent::ClusterFile { .. }
@@ -303,11 +303,11 @@ fn clients(world: &World) -> Result<Vec<Client>, Failure> {
     endpoints.map(|endpoints| Ok(Client::connect(endpoints, options.clone())?)).collect()
 }
 
-/// The round trip of the link from `origin`, once it was measured.
+/// Waits until the round trip of the direct link from `origin` has been measured.
 async fn measured(client: &Client, origin: &str) -> Result<Duration, Failure> {
     loop {
         let lag = client.admin().lag().await?;
-        // On its first try a link may come through the third region.
+        // A link's first connection may be relayed through the third region.
         let link = lag.inbound.iter().find(|link| link.origin == origin && link.relay.is_empty());
         if let Some(us) = link.and_then(|link| link.round_trip_us) {
             return Ok(Duration::from_micros(us));

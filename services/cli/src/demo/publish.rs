@@ -1,4 +1,4 @@
-//! A publisher in each region, all at once.
+//! Runs one publisher per region, all concurrently.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::REGIONS;
 use super::events::{Events, Source};
 
-/// How many events each region has acknowledged.
+/// Number of acknowledged events in each region.
 pub type Acked = Arc<[AtomicU64]>;
 
-/// Publishing under way.
+/// The running publisher tasks and their progress.
 pub struct Publishing {
     acked: Acked,
     totals: Vec<u64>,
@@ -24,7 +24,7 @@ pub struct Publishing {
 }
 
 impl Publishing {
-    /// Begins in all regions; each spreads its events over `pace`.
+    /// Starts a publisher in each region. Each spreads its events over `pace`.
     pub fn start(clients: &[Client], source: &Source, stream: &str, pace: Duration) -> Self {
         let acked: Acked = source.counts.iter().map(|_| AtomicU64::new(0)).collect();
         let mut tasks = Vec::new();
@@ -40,22 +40,22 @@ impl Publishing {
         Self { acked, totals: source.counts.clone(), tasks }
     }
 
-    /// The counters.
+    /// Returns a shared handle to the acknowledgement counters.
     pub fn acked(&self) -> Acked {
         Arc::clone(&self.acked)
     }
 
-    /// What the counters say now.
+    /// Returns the current number of acknowledged events in each region.
     pub fn counts(&self) -> Vec<u64> {
         self.acked.iter().map(|count| count.load(Ordering::Relaxed)).collect()
     }
 
-    /// How many events each region has in all.
+    /// Returns the total number of events that each region publishes.
     pub fn totals(&self) -> &[u64] {
         &self.totals
     }
 
-    /// Waits until the counters are so.
+    /// Waits until the acknowledgement counts satisfy `condition`. Fails if publishing stalls or stops.
     pub async fn until(&self, patience: Duration, so: impl Fn(&[u64]) -> bool) -> Result<(), Failure> {
         let mut last = (self.counts(), Instant::now());
         loop {
@@ -76,7 +76,7 @@ impl Publishing {
         }
     }
 
-    /// Waits until everything is acknowledged.
+    /// Waits until all events are acknowledged.
     pub async fn finish(self) -> Result<(), Failure> {
         for task in self.tasks {
             task.await.map_err(|error| Failure { exit: Exit::NotSo, message: error.to_string() })??;
@@ -105,7 +105,8 @@ async fn publish(
     while let Some(chunk) = events.next().await? {
         for line in chunk {
             due += step;
-            // Timers are no finer than a millisecond; what is late is made up for.
+            // Timers have millisecond resolution, so skip shorter sleeps. Late events are sent immediately to catch
+            // up.
             if due > Instant::now() + Duration::from_millis(1) {
                 sleep_until(due).await;
             }

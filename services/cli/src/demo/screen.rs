@@ -1,4 +1,4 @@
-//! A progress bar and a line for each region on a terminal, else a line now and then.
+//! Shows the demo's progress: a progress bar and a line per region on a terminal, or periodic lines otherwise.
 
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 const LINES_EVERY: Duration = Duration::from_secs(2);
 
-/// What is on the screen.
+/// The demo's progress display on stderr.
 pub struct Screen {
     bars: MultiProgress,
     terminal: bool,
@@ -24,7 +24,6 @@ struct Inner {
 }
 
 impl Screen {
-    /// An empty one.
     pub fn new() -> Self {
         Self {
             bars: MultiProgress::new(),
@@ -33,17 +32,17 @@ impl Screen {
         }
     }
 
-    /// A line that stays, above the bars.
+    /// Prints a permanent line above the progress bars.
     pub fn say(&self, text: impl AsRef<str>) {
         if self.terminal {
-            // A screen that went away is no reason to stop.
+            // Ignore errors, since a closed terminal should not stop the demo.
             let _ = self.bars.println(text);
         } else {
             eprintln!("{}", text.as_ref());
         }
     }
 
-    /// Shows the bars.
+    /// Shows the progress bars.
     pub fn begin(&self, total: u64, regions: &[&str]) {
         let style = |template: &str| {
             let style = ProgressStyle::with_template(template);
@@ -60,7 +59,7 @@ impl Screen {
         *self.inner.lock() = Some(Inner { total, acked, regions, said: Instant::now() });
     }
 
-    /// How many events were acknowledged, and a line for each region.
+    /// Updates the acknowledged event count and the status line of each region.
     pub fn show(&self, acked: u64, rows: Vec<String>) {
         let mut inner = self.inner.lock();
         let Some(inner) = inner.as_mut() else { return };
@@ -80,7 +79,7 @@ impl Screen {
         }
     }
 
-    /// Takes the bars away.
+    /// Removes the progress bars.
     pub fn finish(&self) {
         if let Some(inner) = self.inner.lock().take() {
             inner.acked.finish_and_clear();

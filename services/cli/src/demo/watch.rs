@@ -1,4 +1,4 @@
-//! What each region holds, and how each link lags, while it happens.
+//! Polls each region's stored event count and link lag during the demo.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,16 +14,16 @@ use super::publish::Acked;
 use super::screen::Screen;
 
 const EVERY: Duration = Duration::from_millis(500);
-/// A region that is dead must not hold up the picture of the others.
+/// Keeps a region that is down from delaying the status of the others.
 const ANSWER_WITHIN: Duration = Duration::from_millis(800);
 
-/// How many events a region holds of a stream.
+/// Returns the number of the stream's events that the client's region stores.
 pub async fn held(client: &Client, stream: &str) -> Result<u64, SdkError> {
     let lanes = client.admin().list_lanes(stream).await?;
     Ok(lanes.iter().map(|lane| lane.end.get() - lane.start.get()).sum())
 }
 
-/// Looks at every region twice a second, until aborted.
+/// Spawns a task that polls every region twice a second until it is aborted.
 pub fn start(
     clients: &[Client],
     stream: &str,
@@ -54,7 +54,7 @@ async fn look(client: &Client, stream: &str) -> Result<String, SdkError> {
     Ok(format!("stores {:>9} events; links: {}", human::count(held), links.join(", ")))
 }
 
-/// How far a link is.
+/// Describes the lag of an inbound link.
 fn behind(link: &Link) -> String {
     let from = match link.relay.as_str() {
         "" => link.origin.clone(),
@@ -63,7 +63,7 @@ fn behind(link: &Link) -> String {
     if link.state() == link::State::Connecting {
         return format!("{from} unreachable");
     }
-    // One that comes through another region knows only what that region has.
+    // A relayed link only knows how much the relay region has.
     let known = link.backlog.filter(|_| link.known.unwrap_or(link.relay.is_empty()));
     let Some(backlog) = known else { return format!("{from} lag unknown") };
     match backlog.events {

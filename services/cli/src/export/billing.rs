@@ -1,4 +1,4 @@
-//! Rate cards, organisations, budgets and quotas, as resources.
+//! Exports rate cards, organisations, budgets and quotas as Terraform resources.
 
 use meridian_billing_cli::quota;
 use meridian_sdk::{Admin, Resource, v1};

@@ -1,4 +1,4 @@
-//! Consumer groups and work queues, as resources.
+//! Exports consumer groups and work queues as Terraform resources.
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use meridian_sdk::v1::{Group, GroupScope};
@@ -9,10 +9,11 @@ use meridian_types::TenantName;
 
 use super::hcl::{Block, Document, Value};
 
-/// Groups that are looked at at once.
+/// Maximum number of groups fetched concurrently.
 const LOOKS: usize = 16;
 
-/// Adds those of a tenant, as a region knows them: with `own` also what it has for itself. False: there is more, that it has for itself.
+/// Adds a tenant's global groups, and its regional groups if `include_regional` is set. Returns `false` if regional
+/// groups were skipped.
 pub(super) async fn add_groups(
     document: &mut Document,
     tenant: &TenantName,
@@ -20,7 +21,7 @@ pub(super) async fn add_groups(
     own: bool,
 ) -> Result<bool, Failure> {
     let listed = match admin.list_groups(None).await {
-        // An older node, which has none.
+        // Older nodes do not support groups.
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => return Ok(true),
         listed => listed?,
     };
@@ -29,7 +30,7 @@ pub(super) async fn add_groups(
     let looks = wanted.into_iter().map(|row| async move {
         let stream = row.stream.unwrap_or_default().stream;
         match admin.get_group(&stream, &row.group).await {
-            // It was deleted since it was listed.
+            // The group was deleted after it was listed.
             Err(error) if error.reason() == Some(Reason::GroupNotFound) => Ok(None),
             answer => answer.map(Some),
         }

@@ -1,22 +1,22 @@
-//! Terraform's language, as `terraform fmt` would lay it out. Pure.
+//! Generates Terraform configuration (HCL) in the layout of `terraform fmt`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// What an argument is set to.
+/// The value of a resource argument.
 pub(super) enum Value {
     Text(String),
     Number(i64),
     Flag(bool),
-    /// Text of many lines. It stands last in its block.
+    /// Multi-line text. Must be the last argument in its block.
     File(String),
     List(Vec<Value>),
     Map(Vec<(String, String)>),
-    /// Objects by name, each with labels.
+    /// A map from names to objects that contain labels.
     Labelled(Vec<(Value, Vec<(String, String)>)>),
-    /// Objects by name, each with numbers.
+    /// A map from names to objects with numeric fields.
     Objects(Vec<(String, Vec<(&'static str, i64)>)>),
-    /// An attribute of another resource, and what follows it: Terraform then knows which comes first.
+    /// An attribute of another resource, followed by a literal suffix. Terraform derives the dependency order from it.
     Reference {
         attribute: String,
         rest: String,
@@ -28,7 +28,7 @@ impl Value {
         Self::Text(text.to_owned())
     }
 
-    /// Whether it has a line for each entry.
+    /// Returns whether the value is rendered with one line per entry.
     fn has_entries(&self) -> bool {
         matches!(self, Self::Map(_) | Self::Objects(_) | Self::Labelled(_))
     }
@@ -81,16 +81,16 @@ impl Block {
     }
 }
 
-/// Resources, each with the block that imports it.
+/// A configuration file of resources, each preceded by its import block.
 #[derive(Default)]
 pub(super) struct Document {
     text: String,
-    /// What each is imported by.
+    /// Import ID of each resource, by resource address.
     addresses: BTreeMap<String, String>,
 }
 
 impl Document {
-    /// Adds what is on the bus under `id`. `name` is what the resource is called, as far as the language takes that.
+    /// Adds a resource that is imported by `id`. `name` is converted to a valid, unique identifier.
     pub(super) fn add(&mut self, kind: &str, name: &str, id: &str, block: Block) {
         let address = self.free(kind, &identifier(name));
         self.addresses.insert(address.clone(), id.to_owned());
@@ -98,7 +98,7 @@ impl Document {
         let mut text = format!("import {{\n  to = {address}\n  id = {id}\n}}\n\n");
         let (kind, name) = address.split_once('.').unwrap_or((kind, name));
         let _ = writeln!(text, "resource \"{kind}\" \"{name}\" {{");
-        // Equals signs of neighbouring lines stand below each other.
+        // Align the equals signs of adjacent lines.
         let single = block.0.iter().filter(|(_, value)| !value.has_entries());
         let width = single.map(|(name, _)| name.len()).max().unwrap_or(0);
         for (name, value) in block.0 {
@@ -112,7 +112,8 @@ impl Document {
         self.text += &text;
     }
 
-    /// An attribute of what was added under `id`, with `rest` behind it; of anything else just the text.
+    /// Returns a reference to an attribute of the resource added under `id`, followed by `suffix`. Falls back to the
+    /// literal `text` if there is no such resource.
     pub(super) fn reference(&self, kind: &str, id: &str, attribute: &str, text: &str, rest: &str) -> Value {
         let is_it = |address: &str| address.split_once('.').is_some_and(|(its, _)| its == kind);
         match self.addresses.iter().find(|(address, of)| *of == id && is_it(address)) {
@@ -135,7 +136,7 @@ impl Document {
     }
 }
 
-/// A map with a line for each entry.
+/// Renders a map with one aligned line per entry.
 fn aligned(entries: impl Iterator<Item = (String, String)>) -> String {
     let entries: Vec<(String, String)> = entries.collect();
     let width = entries.iter().map(|(key, _)| key.chars().count()).max().unwrap_or(0);
@@ -143,13 +144,13 @@ fn aligned(entries: impl Iterator<Item = (String, String)>) -> String {
     format!("{{\n{lines}  }}")
 }
 
-/// A map in one line.
+/// Renders a map on a single line.
 fn in_a_line(entries: impl Iterator<Item = String>) -> String {
     let entries: Vec<String> = entries.collect();
     if entries.is_empty() { "{}".to_owned() } else { format!("{{ {} }}", entries.join(", ")) }
 }
 
-/// Text with its lines as they are, where that reads back as the same text.
+/// Renders text as a heredoc, or returns `None` if that would change its value.
 fn as_lines(text: &str) -> Option<String> {
     let is_plain = text.ends_with('\n')
         && !text.contains(|letter: char| letter.is_control() && !matches!(letter, '\n' | '\t'))
@@ -157,7 +158,7 @@ fn as_lines(text: &str) -> Option<String> {
     is_plain.then(|| format!("<<EOT\n{text}EOT"))
 }
 
-/// A name that begins with a letter or an underscore, of letters, digits, `_` and `-`.
+/// Converts a name to an HCL identifier: letters, digits, `_` and `-`, starting with a letter or an underscore.
 fn identifier(name: &str) -> String {
     let fits = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '_' | '-');
     let name: String = name.chars().map(|letter| if fits(letter) { letter } else { '_' }).collect();
@@ -168,7 +169,7 @@ fn identifier(name: &str) -> String {
     }
 }
 
-/// Text as it is: nothing in it is a template.
+/// Quotes a string literal and escapes template sequences.
 fn quoted(text: &str) -> String {
     let mut quoted = String::from('"');
     let mut letters = text.chars().peekable();

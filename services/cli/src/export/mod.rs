@@ -1,4 +1,4 @@
-//! `meridian export`: what is on the bus, in the form of another tool, which manages it from then on.
+//! Implements `meridian export`, which writes the cluster's resources as Terraform configuration.
 
 mod billing;
 mod groups;
@@ -17,7 +17,7 @@ use self::billing::add_billing;
 use self::groups::add_groups;
 use self::hcl::{Block, Document, Value};
 
-/// `meridian export`.
+/// Arguments for `meridian export`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Export Terraform configuration (HCL), with a resource and an import block for each tenant, stream, consumer
@@ -38,7 +38,6 @@ pub struct Args {
     whom: Anywhere,
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let admin = args.whom.client(Vec::new(), args.timeout)?.admin();
     let is_wanted = |tenant: &str| args.tenant.as_ref().is_none_or(|wanted| wanted.as_str() == tenant);
@@ -50,7 +49,7 @@ pub async fn run(args: Args) -> Outcome {
             "tenant {tenant} does not exist, or you have no permissions in it"
         )));
     }
-    // What every cluster has is nobody's to delete.
+    // Skip the built-in tenants, which Terraform must never delete.
     let made = |name: &str| name != TenantName::default().as_str() && name != TenantName::system().as_str();
     for tenant in tenants.iter().filter(|tenant| made(&tenant.name)) {
         let name = tenant.name.as_str();
@@ -76,7 +75,7 @@ pub async fn run(args: Args) -> Outcome {
     }
     if args.tenant.is_none() {
         let homes = match admin.list_home_tenants().await {
-            // An older node, which has none.
+            // Older nodes do not support home tenants.
             Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
             homes => homes?,
         };
@@ -112,7 +111,7 @@ pub async fn run(args: Args) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// What the region is asked by of a tenant's streams.
+/// Returns an admin client for `tenant` in the named region.
 async fn in_region(args: &Args, name: &str, tenant: &TenantName) -> Result<Admin, Failure> {
     let regions = args.whom.regions_of(tenant.clone(), args.timeout).await?;
     let names: Vec<&str> = regions.iter().map(|region| region.name.as_str()).collect();
@@ -120,7 +119,7 @@ async fn in_region(args: &Args, name: &str, tenant: &TenantName) -> Result<Admin
     regions.into_iter().find(|region| region.name == name).map(|region| region.admin).ok_or(unknown)
 }
 
-/// What has no bound is -1 there.
+/// Converts a limit to its Terraform value, in which -1 means unlimited.
 fn bound(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(-1)
 }

@@ -1,4 +1,4 @@
-//! What `meridian group describe` prints: members, and how far each partition is. Pure.
+//! Formats the output of `meridian group describe`: the members and the position of each partition.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use super::lag::Lag;
 use super::queue::Queue;
 use super::scope_name;
 
-/// So much of a member's random id tells it from the others.
+/// Length of the member ID prefix that is shown, enough to distinguish random IDs.
 const SHORT_ID: usize = 8;
 
-/// A group, as it is printed.
+/// A group as shown in text and JSON output.
 #[derive(Debug, Serialize)]
 pub struct Shown {
     stream: String,
@@ -28,17 +28,17 @@ pub struct Shown {
     active_region: String,
     deletion_protection: bool,
     created_at_ms: u64,
-    /// Null: nothing was committed yet.
+    /// `None` if nothing has been committed yet.
     committed_at_ms: Option<u64>,
     lag: Lag,
-    /// Of a work queue, whose members are the workers that have events.
+    /// Set for a work queue, whose members are the workers that hold leases.
     #[serde(skip_serializing_if = "Option::is_none")]
     queue: Option<Queue>,
     members: Vec<Member>,
     partitions: Vec<Partition>,
-    /// From here on one can `consume` what the group has not handled.
+    /// The group's position. Pass it to `consume --from` to read the unprocessed events.
     cursor: Option<String>,
-    /// Whether it is new, where it was to be made.
+    /// Whether `group create` created the group. `None` for other commands.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created: Option<bool>,
 }
@@ -49,7 +49,7 @@ struct Member {
     #[serde(skip_serializing_if = "String::is_empty")]
     instance: String,
     host: String,
-    /// Since it was heard.
+    /// Time since the member's last heartbeat.
     silent_ms: u64,
     partitions: Vec<u32>,
 }
@@ -57,15 +57,15 @@ struct Member {
 #[derive(Debug, Serialize)]
 struct Partition {
     partition: u32,
-    /// Null: nobody has it.
+    /// `None` if the partition is unassigned.
     member: Option<String>,
     lag: Lag,
-    /// The next offset of each region's lane.
+    /// Next offset in each origin's lane.
     next: BTreeMap<String, u64>,
 }
 
 impl Shown {
-    /// What a node said, with the names of regions.
+    /// Builds the view from a node's response, using `regions` for region names.
     pub fn new(group: Group, regions: &Regions) -> Self {
         let stream = group.stream.unwrap_or_default();
         let cursor = Cursor::from_bytes(&group.cursor).ok();
@@ -106,7 +106,7 @@ impl Shown {
         }
     }
 
-    /// The same for people.
+    /// Formats the group as text.
     pub fn page(&self) -> Page {
         let mut page = Page::default();
         match &self.queue {
@@ -146,7 +146,7 @@ impl Shown {
     }
 
     fn tell_partitions(&self, page: &mut Page) {
-        // Workers share events, and no partitions.
+        // Workers share events instead of partitions, so a queue has no member column.
         let member = |name: &str| if self.queue.is_some() { String::new() } else { format!("{name:<8} ") };
         page.line(format_args!(
             "{:>9}  {}{:>12} {:>12} {:>9}  NEXT OFFSETS",
@@ -205,7 +205,7 @@ impl Shown {
         }
     }
 
-    /// How it looks that nobody is there.
+    /// Returns the tone of the "no members" line, which is a warning if events are waiting.
     fn idle(&self) -> Tone {
         if self.lag.events > 0 { Tone::Unsettled } else { Tone::Well }
     }
@@ -219,13 +219,13 @@ fn or_dash(text: &str) -> &str {
     if text.is_empty() { "-" } else { text }
 }
 
-/// A region's name; of one that was restored, with the incarnation.
+/// Returns the origin's region name, with the incarnation if the region was restored.
 fn name_of(origin: Origin, regions: &Regions) -> String {
     let name = regions.get(&origin.region).cloned().unwrap_or_else(|| format!("r{}", origin.region));
     if origin.incarnation.0 > 1 { format!("{name}@{}", origin.incarnation) } else { name }
 }
 
-/// `0-3, 7`
+/// Formats sorted numbers as ranges, such as `0-3, 7`.
 fn ranges(numbers: &[u32]) -> String {
     let mut ranges: Vec<(u32, u32)> = Vec::new();
     for number in numbers {

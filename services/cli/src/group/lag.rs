@@ -1,4 +1,4 @@
-//! How far a group is behind, as it is printed. Pure.
+//! Formats a group's consumer lag.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use meridian_sdk::v1::GroupLag;
 use meridian_terminal::human;
 use serde::Serialize;
 
-/// What was not handled.
+/// The events that a group has not processed yet.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Lag {
     pub events: u64,
     pub bytes: u64,
-    /// How long ago the oldest of them was stored.
+    /// Age of the oldest unprocessed event.
     seconds: f64,
-    /// Null: it does not shrink, or that is not known yet.
+    /// Estimated time to catch up. `None` if the lag is not shrinking or has not been measured yet.
     gone_in_seconds: Option<f64>,
 }
 
@@ -31,7 +31,7 @@ impl From<Option<GroupLag>> for Lag {
 }
 
 impl Lag {
-    /// What is still to be handled, and how long that will take.
+    /// Describes the lag and the estimated time to catch up.
     pub fn told(self) -> String {
         if self.events == 0 {
             return "none: all events stored in this region are processed".to_owned();
@@ -44,12 +44,12 @@ impl Lag {
         format!("{events}, {bytes}, oldest stored {} ago; {gone}", span(self.seconds))
     }
 
-    /// For how long the oldest of it has waited, for a table.
+    /// Formats the age of the oldest event as a table cell.
     pub fn age(self) -> String {
         if self.events > 0 { span(self.seconds) } else { "-".to_owned() }
     }
 
-    /// When it will be gone, for a table.
+    /// Formats the estimated time to catch up as a table cell.
     pub fn gone_in(self) -> String {
         self.gone_in_seconds.filter(|_| self.events > 0).map_or_else(|| "-".to_owned(), span)
     }

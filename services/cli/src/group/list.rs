@@ -1,4 +1,4 @@
-//! `meridian group list`: the groups of all regions that are asked, each once.
+//! Implements `meridian group list`, which merges the groups of the queried regions.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -19,10 +19,10 @@ use super::which::Asked;
 use super::{Kind, scope_name};
 use crate::answers::{OTHERS_WITHIN, hear};
 
-/// Groups that are asked at once how far they are behind.
+/// Maximum number of concurrent lag requests.
 const LOOKS: usize = 16;
 
-/// `group list`, `queue list`.
+/// Arguments for `group list` and `queue list`.
 #[derive(Debug, Args)]
 pub struct List {
     /// Limit the list to this stream.
@@ -37,39 +37,39 @@ pub struct List {
     asked: Asked,
 }
 
-/// A group, as it is printed.
+/// A group in the command's output.
 #[derive(Debug, Serialize)]
 struct Row {
     stream: String,
     tenant: String,
     group: String,
-    /// Whether it is a work queue.
     is_queue: bool,
     scope: &'static str,
     active_region: String,
-    /// Null: it is a queue, and was not asked which workers have events.
+    /// Member count. `None` for a queue whose workers were not queried.
     members: Option<u32>,
-    /// Null: nothing was committed yet.
+    /// `None` if nothing has been committed yet.
     committed_at_ms: Option<u64>,
-    /// Where that was asked for, and is known.
+    /// Consumer lag, if it was requested and could be fetched.
     #[serde(skip_serializing_if = "Option::is_none")]
     lag: Option<Lag>,
-    /// The same of a queue's dead letters.
+    /// Number of a queue's dead letters, fetched together with `lag`.
     #[serde(skip_serializing_if = "Option::is_none")]
     dead: Option<u64>,
-    /// The region that knows it best.
+    /// The region with the most current view of the group.
     #[serde(skip)]
     told_by: String,
 }
 
-/// By stream and name; those of one region by that too, as others may have one of the same name.
+/// Rows by stream, group and region. The region is empty for global groups; regional groups can have the same name in
+/// several regions.
 type Rows = BTreeMap<(String, String, String), Row>;
 
-/// Shows groups, or queues alone.
+/// Lists all groups, or only work queues.
 pub async fn list(args: List, kind: Kind) -> Outcome {
     let Asked { timeout, target } = &args.asked;
     if let Some(stream) = &args.stream {
-        // A name that was mistyped has no groups either.
+        // Check that the stream exists, since a mistyped name would also show no groups.
         let admin = target.any(*timeout)?.admin();
         near::stream(&admin, stream, admin.get_stream(stream).await).await?;
     }
@@ -105,7 +105,7 @@ fn how_to_make_one(kind: Kind) -> &'static str {
     }
 }
 
-/// Every region tells of a global group; the active one knows best how it is.
+/// Adds a group to `rows`. Every region reports a global group, and the active region's report takes precedence.
 fn add(rows: &mut Rows, told_by: &str, group: GroupSummary) {
     let of = group.stream.unwrap_or_default();
     let active_region = if group.active_region.is_empty() { told_by.to_owned() } else { group.active_region };
@@ -136,7 +136,7 @@ fn add(rows: &mut Rows, told_by: &str, group: GroupSummary) {
     }
 }
 
-/// False: not all could be told.
+/// Fills in the lag of each row. Returns `false` if any lag could not be fetched.
 async fn look_at_lags(regions: &[Region], rows: &mut [Row]) -> bool {
     let looks = stream::iter(rows).map(|row| async move {
         let Some(region) = regions.iter().find(|region| region.name == row.told_by) else { return false };
@@ -148,7 +148,7 @@ async fn look_at_lags(regions: &[Region], rows: &mut [Row]) -> bool {
                 row.lag = Some(group.lag.into());
                 true
             }
-            // It was deleted since it was listed.
+            // The group was deleted after it was listed.
             Err(error) if error.reason() == Some(Reason::GroupNotFound) => true,
             Err(error) => {
                 let Row { stream, group, .. } = row;
@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn a_global_group_is_one_and_one_of_each_region_is_several() {
         let mut rows = Rows::new();
-        // What others have heard of the members in eu is old.
+        // Other regions have stale member counts for a group that is active in eu.
         add(&mut rows, "us", group("mails", GroupScope::Global, "eu", 0));
         add(&mut rows, "us", group("bills", GroupScope::Region, "us", 2));
         add(&mut rows, "eu", group("mails", GroupScope::Global, "eu", 3));

@@ -1,5 +1,5 @@
-//! `meridian group`: consumer groups as their operators see them, work queues among them. To read as a member of one is
-//! `meridian consume --group`.
+//! Implements `meridian group`, which manages consumer groups. Several commands are shared with work queues. To read as
+//! a member, use `meridian consume --group`.
 
 mod describe;
 mod lag;
@@ -26,11 +26,11 @@ pub use self::reset::{Reset, reset};
 pub use self::update::{Update, update};
 pub use self::which::{Kind, Which};
 
-/// What is taken for a place in a stream, for help.
+/// Help text that lists the accepted forms of a stream position.
 pub const PLACES: &str = "start, end, a cursor, or a time (now, -5m, 2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or \
  milliseconds). Times without a zone offset are UTC";
 
-/// What to do with groups.
+/// Subcommands of `meridian group`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create a consumer group with a given start position and scope. Without this command, the first member to join
@@ -50,7 +50,7 @@ pub enum Command {
     Delete(Delete),
 }
 
-/// `group create`.
+/// Arguments for `group create`.
 #[derive(Debug, Args)]
 pub struct Create {
     #[command(flatten)]
@@ -72,7 +72,7 @@ pub struct Create {
     json: bool,
 }
 
-/// `group describe`, `queue describe`.
+/// Arguments for `group describe` and `queue describe`.
 #[derive(Debug, Args)]
 pub struct Describe {
     #[command(flatten)]
@@ -82,7 +82,7 @@ pub struct Describe {
     json: bool,
 }
 
-/// `group delete`, `queue delete`.
+/// Arguments for `group delete` and `queue delete`.
 #[derive(Debug, Args)]
 pub struct Delete {
     #[command(flatten)]
@@ -95,7 +95,7 @@ pub struct Delete {
     ignore_not_found: bool,
 }
 
-/// What a scope is called, on the wire a number.
+/// Returns the name of a protobuf `GroupScope` value.
 fn scope_name(scope: i32) -> &'static str {
     match v1::GroupScope::try_from(scope) {
         Ok(v1::GroupScope::Global) => "global",
@@ -104,7 +104,6 @@ fn scope_name(scope: i32) -> &'static str {
     }
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => create(args).await,
@@ -140,7 +139,7 @@ async fn create(args: Create) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// Shows a group or a queue.
+/// Runs `group describe` or `queue describe`.
 pub async fn describe(args: Describe, kind: Kind) -> Outcome {
     let admin = args.which.admin()?;
     let found = args.which.get(&admin).await?;
@@ -156,11 +155,11 @@ pub async fn describe(args: Describe, kind: Kind) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// Forgets a group or a queue.
+/// Runs `group delete` or `queue delete`.
 pub async fn delete(args: Delete, kind: Kind) -> Outcome {
     let admin = args.which.admin()?;
     let Which { stream, group, .. } = &args.which;
-    // A stream that is gone took its groups with it.
+    // Deleting a stream also deletes its groups.
     let is_expected = |error: &SdkError| {
         args.ignore_not_found
             && matches!(error.reason(), Some(Reason::GroupNotFound | Reason::StreamNotFound))
@@ -170,7 +169,7 @@ pub async fn delete(args: Delete, kind: Kind) -> Outcome {
         question::heed_no()?;
     }
     match admin.get_group(stream, group).await {
-        // One that is not there is nothing to ask about.
+        // A group that does not exist needs no confirmation.
         Err(error) if is_expected(&error) => {}
         answer => {
             let found = near::group(&admin, stream, group, answer).await?;

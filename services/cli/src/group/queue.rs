@@ -1,4 +1,4 @@
-//! What is printed of a work queue besides what all groups have: its settings, and what is under way. Pure.
+//! Formats the queue-specific part of a group: its settings and event counts.
 
 use std::time::Duration;
 
@@ -8,28 +8,28 @@ use meridian_terminal::human;
 use meridian_terminal::output::Page;
 use serde::Serialize;
 
-/// A queue's own part of a group.
+/// The counts and settings of a work queue.
 #[derive(Debug, Serialize)]
 pub struct Queue {
     leased: u64,
     delayed: u64,
-    /// These wait for earlier events of their keys.
+    /// Events blocked by an earlier event with the same key.
     behind_keys: u64,
-    /// In the dead letters, and not tried anew since.
+    /// Dead letters that have not been redriven.
     dead: u64,
     /// `dropped`, plus dead letters whose stream was deleted.
     lost: u64,
-    /// Retention or a trim dropped these before a worker handled them.
+    /// Events deleted by retention or a trim before a worker processed them.
     dropped: u64,
     settings: ShownSettings,
 }
 
-/// Settings, as they are printed.
+/// Queue settings as shown in text and JSON output.
 #[derive(Debug, Serialize)]
 pub struct ShownSettings {
     lease_ms: u64,
     max_tries: u32,
-    /// The stream that takes what cannot be handled.
+    /// Name of the dead-letter stream.
     dead_letters: String,
     ordered_by_key: bool,
     retry_after_ms: u64,
@@ -37,7 +37,7 @@ pub struct ShownSettings {
 }
 
 impl Queue {
-    /// What a node said; none: it is no queue.
+    /// Builds the view from a node's response. Returns `None` if the group is not a queue.
     pub fn new(settings: Option<QueueSettings>, counts: Option<QueueCounts>) -> Option<Self> {
         let QueueCounts { leased, delayed, behind_keys, dead, lost, dropped, .. } =
             counts.unwrap_or_default();
@@ -52,7 +52,7 @@ impl Queue {
         })
     }
 
-    /// The same for people.
+    /// Appends the counts and settings as text.
     pub fn tell(&self, page: &mut Page) {
         let (leased, delayed) = (human::count(self.leased), human::count(self.delayed));
         let behind = human::count(self.behind_keys);
@@ -93,7 +93,7 @@ impl From<QueueSettings> for ShownSettings {
 }
 
 impl ShownSettings {
-    /// The same for people, a line each.
+    /// Appends one line per setting.
     pub fn tell(&self, page: &mut Page) {
         let time = |ms| human::exact_time(Duration::from_millis(ms));
         page.line(format_args!("lease:        {}", time(self.lease_ms)));

@@ -1,4 +1,5 @@
-//! `meridian group reset`: says what comes again and what is skipped, and asks before anything is.
+//! Implements `meridian group reset`. It reports how many events are redelivered or skipped, and asks for confirmation
+//! before skipping any.
 
 use clap::Args;
 use meridian_sdk::StartFrom;
@@ -11,7 +12,7 @@ use serde::Serialize;
 use super::{Kind, PLACES, Which};
 use crate::consume::parse_from;
 
-/// `group reset`, `queue reset`.
+/// Arguments for `group reset` and `queue reset`.
 #[derive(Debug, Args)]
 pub struct Reset {
     #[command(flatten)]
@@ -31,19 +32,19 @@ pub struct Reset {
     json: bool,
 }
 
-/// What a reset does, as it is printed.
+/// The JSON output of a reset.
 #[derive(Debug, Serialize)]
 struct Row {
-    /// Events.
+    /// Number of events that will be redelivered.
     again: u64,
     skipped: u64,
-    /// Cursors.
+    /// The group's cursor before the reset.
     before: Option<String>,
     after: Option<String>,
     dry_run: bool,
 }
 
-/// Has a group or a queue go on from another place.
+/// Moves a group or a queue to another position.
 pub async fn reset(args: Reset, kind: Kind) -> Outcome {
     let admin = args.which.admin()?;
     let Which { stream, group, .. } = &args.which;
@@ -52,7 +53,7 @@ pub async fn reset(args: Reset, kind: Kind) -> Outcome {
     let plan = near::group(&admin, stream, group, plan).await?;
     if !args.dry_run {
         confirm(&plan, &format!("{kind} {group}"), stream, args.yes)?;
-        // What was said is what happens, whatever has been published or passed since.
+        // Reset to the planned cursor, so that the result matches the report even if events or time have advanced.
         let place = Cursor::from_bytes(&plan.after).map_err(|error| {
             Failure::input(format!("cannot reset the position: the node returned an invalid cursor ({error}); nothing was changed"))
         })?;
@@ -78,17 +79,17 @@ pub async fn reset(args: Reset, kind: Kind) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// As `--to` takes it.
+/// Formats an encoded cursor as `--to` accepts it.
 fn cursor(bytes: &[u8]) -> Option<String> {
     Cursor::from_bytes(bytes).ok().map(|cursor| cursor.to_string())
 }
 
-/// Where it was, if it is elsewhere now.
+/// Returns the previous cursor if the reset changed the position.
 fn way_back(plan: &ResetGroupResponse) -> Option<String> {
     cursor(&plan.before).filter(|_| plan.again > 0 || plan.skipped > 0)
 }
 
-/// Goes on if nothing is skipped, or with a yes.
+/// Asks for confirmation if events would be skipped and `--yes` was not given.
 fn confirm(plan: &ResetGroupResponse, whom: &str, stream: &str, yes: bool) -> Result<(), Failure> {
     if plan.skipped == 0 || yes {
         return Ok(());

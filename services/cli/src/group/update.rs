@@ -7,7 +7,7 @@ use meridian_terminal::near;
 use super::{Kind, Which};
 use crate::scope::Scope;
 
-/// `group update`.
+/// Arguments for `group update`.
 #[derive(Debug, Args)]
 pub struct Update {
     #[command(flatten)]

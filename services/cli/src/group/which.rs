@@ -1,4 +1,4 @@
-//! Which group or work queue a command is about, and who is asked.
+//! Arguments that select a consumer group or work queue, and the node to connect to.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use meridian_sdk::{Admin, Client, v1};
 use meridian_terminal::exit::{Exit, Failure};
 use meridian_terminal::{human, near};
 
-/// Who is asked, and for how long.
+/// Options that select the node to connect to and the request timeout.
 #[derive(Debug, Args)]
 pub struct Asked {
     /// Fail if no node responds within this time.
@@ -19,7 +19,7 @@ pub struct Asked {
     pub target: Target,
 }
 
-/// One group or queue. The words are those of groups; `meridian queue` has its own for the same.
+/// Arguments that identify a group or queue. The help text is for groups; `meridian queue` replaces it with its own.
 #[derive(Debug, Args)]
 pub struct Which {
     /// Name of the stream that the group reads.
@@ -30,12 +30,12 @@ pub struct Which {
     pub asked: Asked,
 }
 
-/// What somebody takes it for.
+/// The kind of group that a command expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A consumer group. Commands that only look take a work queue for one too.
+    /// A consumer group. Read-only commands also accept a work queue.
     Group,
-    /// A work queue, and nothing else.
+    /// Only a work queue.
     Queue,
 }
 
@@ -49,23 +49,23 @@ impl fmt::Display for Kind {
 }
 
 impl Which {
-    /// The one region that is meant: each has groups and queues of its own, and a lag of its own.
+    /// Returns a client for exactly one region, since each region has its own groups, queues and lag.
     pub fn client(&self) -> Result<Client, Failure> {
         self.asked.target.region(self.asked.timeout)
     }
 
-    /// The same, for what operators ask.
+    /// Returns an admin client for the selected region.
     pub fn admin(&self) -> Result<Admin, Failure> {
         Ok(self.client()?.admin())
     }
 
-    /// What the region says of it, whichever kind it is.
+    /// Fetches the group or queue without checking its kind.
     pub async fn get(&self, admin: &Admin) -> Result<v1::Group, Failure> {
         let Self { stream, group, .. } = self;
         near::group(admin, stream, group, admin.get_group(stream, group).await).await
     }
 
-    /// Turns deletion protection on or off, and says so. `None` leaves it as it is.
+    /// Turns deletion protection on or off and prints the new state. `None` leaves it unchanged.
     pub async fn set_protection(
         &self,
         admin: &Admin,
@@ -92,7 +92,7 @@ impl Which {
         result
     }
 
-    /// Refuses a consumer group where a queue is meant, and the other way round. `instead`: the subcommand that is named for what it is.
+    /// Fails if `existing` is not of the expected kind. The error suggests `subcommand` for the actual kind.
     pub fn check(&self, kind: Kind, found: &v1::Group, instead: &str) -> Result<(), Failure> {
         let (is, in_words) = match found.queue {
             Some(_) => (Kind::Queue, "work queue"),

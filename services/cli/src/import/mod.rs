@@ -1,4 +1,4 @@
-//! `meridian import`: copies of what another system has, while that goes on running.
+//! Implements `meridian import`, which copies data from another system while that system keeps running.
 
 mod report;
 
@@ -15,7 +15,7 @@ use meridian_types::StreamName;
 
 use self::report::Report;
 
-/// From where.
+/// The systems that can be imported from.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Copy topics and consumer group offsets from a running Kafka cluster.
@@ -26,7 +26,7 @@ pub enum Command {
     Kafka(Args),
 }
 
-/// `import kafka`.
+/// Arguments for `import kafka`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Comma-separated Kafka brokers. Default: bootstrap.servers in the --command-config file.
@@ -104,7 +104,6 @@ fn rename(text: &str) -> Result<(String, StreamName), String> {
     Ok((topic.to_owned(), StreamName::new(stream).map_err(|error| error.to_string())?))
 }
 
-/// Runs the command.
 pub async fn run(Command::Kafka(args): Command) -> Outcome {
     let signals = Signals::listen()?;
     let mut import = None;
@@ -123,7 +122,8 @@ pub async fn run(Command::Kafka(args): Command) -> Outcome {
     outcome
 }
 
-/// The import is left in `begun`, to be ended whatever ends this.
+/// Plans and runs the import. The import is stored in `slot`, so that the caller can shut it down however this future
+/// ends.
 async fn copy(args: Args, begun: &mut Option<Import>, report: &mut Report) -> Outcome {
     let settings = Settings::read(args.bootstrap_server.as_deref(), args.command_config.as_deref())
         .map_err(to_failure)?;

@@ -1,4 +1,4 @@
-//! What an import prints: on stdout who can switch, on stderr how far it is.
+//! Prints the status of an import: switch-over readiness on stdout, and progress on stderr.
 
 use std::time::{Duration, Instant};
 
@@ -11,14 +11,14 @@ use crate::retention;
 
 const LINE_EVERY: Duration = Duration::from_secs(5);
 
-/// Says what has changed.
+/// Prints changes in the import's status.
 pub struct Report {
     as_json: bool,
-    /// Then nobody can switch by its word: what comes to Kafka later is not copied.
+    /// If set, switch-over messages are suppressed, because events that reach Kafka later are not copied.
     ends_by_itself: bool,
     before: Option<Progress>,
     trouble: Option<String>,
-    /// When the last line of figures was printed, and how many events were copied then.
+    /// Time and copied event count of the last statistics line.
     said: Option<(Instant, u64)>,
 }
 
@@ -62,7 +62,8 @@ impl Report {
         Ok(exit(last))
     }
 
-    /// What is said when a signal ends the import, and how it ends. After the word that Kafka is drained, that is what was asked for.
+    /// Returns the message and exit code for an import stopped by a signal. Stopping after Kafka is drained is the
+    /// expected way to finish.
     pub fn stopped(&self, signal: Exit) -> (String, Exit) {
         let is_done =
             |last: &&Progress| last.phase == Phase::Drained && self.trouble.is_none() && !self.ends_by_itself;
@@ -76,7 +77,7 @@ impl Report {
         }
     }
 
-    /// Now and then, unless there is nothing to copy.
+    /// Prints statistics periodically, unless there is nothing to copy.
     fn figures(&mut self, now: &Progress) {
         let copied = sum(now, |topic| topic.copied);
         let rate = match self.said {
@@ -93,7 +94,7 @@ impl Report {
     }
 }
 
-/// Of an import that has done its work.
+/// Returns the exit code of a completed import.
 fn exit(last: &Progress) -> Exit {
     if last.left_out.is_empty() { Exit::Ok } else { Exit::NotSo }
 }
@@ -119,7 +120,7 @@ fn totals(progress: &Progress) -> String {
     }
 }
 
-/// A line for each group that stands otherwise than before, and then one for the whole.
+/// Returns a line for each group whose state changed, followed by a line for the phase if it changed.
 fn news(before: Option<&Progress>, now: &Progress) -> Vec<String> {
     let changed = now.groups.iter().filter(|row| before.is_none_or(|before| !before.groups.contains(row)));
     let mut lines: Vec<String> =
@@ -130,7 +131,7 @@ fn news(before: Option<&Progress>, now: &Progress) -> Vec<String> {
     lines
 }
 
-/// The topics of which a word on the whole is not true.
+/// Formats the topics that the overall status does not cover.
 fn but(progress: &Progress) -> String {
     match &progress.left_out[..] {
         [] => String::new(),
@@ -138,7 +139,7 @@ fn but(progress: &Progress) -> String {
     }
 }
 
-/// For programs, and for people.
+/// Returns the JSON name and the message for a phase.
 fn of_phase(phase: Phase) -> (&'static str, &'static str) {
     match phase {
         Phase::Copying => ("copying", "the import has fallen behind: do not switch clients to Meridian yet"),
@@ -204,7 +205,7 @@ fn to_json(progress: &Progress) -> Value {
     })
 }
 
-/// What `--dry-run` shows.
+/// Prints the plan for `--dry-run`.
 pub fn plan(plan: &Plan, as_json: bool) -> Outcome {
     let what = |of: &TopicPlan| match &of.state {
         State::New => {

@@ -1,4 +1,4 @@
-//! One look at all regions: what their nodes say of links and losses, together. What is not known is told as that.
+//! Builds the lag report from the regions' link status and data at risk. Unknown values are marked as unknown.
 
 use meridian_node::world::is_known;
 use meridian_sdk::v1::{AtRisk, Backlog, GetWorldResponse, Link, WorldLink, WorldRegion, link, world_link};
@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::transaction::TransactionRow;
 
-/// What is shown.
+/// The output of `meridian lag`.
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct Look {
     pub links: Vec<LinkRow>,
@@ -14,32 +14,32 @@ pub(super) struct Look {
     pub unreachable: Vec<SilentRow>,
 }
 
-/// How far `region`'s copy of `origin` is.
+/// The lag of `region`'s mirror of `origin`.
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct LinkRow {
     pub origin: String,
     pub region: String,
     pub state: &'static str,
-    /// Whether `events` and `bytes` say what is missing; where they do not, they are null.
+    /// Whether the backlog is known. If not, `events` and `bytes` are `None`.
     pub backlog: Known,
     pub events: Option<u64>,
     pub bytes: Option<u64>,
-    /// How long ago the oldest event that is missing was published; null: that is not known.
+    /// Age of the oldest missing event. `None` if unknown.
     pub seconds: Option<f64>,
-    /// So many events are missing, known to be all or not.
+    /// Lower bound on the number of missing events.
     pub at_least: u64,
     pub round_trip_ms: Option<f64>,
-    /// The region that events come through while the origin is out of reach; empty: they come directly.
+    /// The region that relays events while the origin is unreachable. Empty for a direct link.
     pub relay: String,
     pub reconnects: u64,
     pub faults: Vec<FaultRow>,
-    /// The origin's transactions that stall the region's readers, or were skipped there.
+    /// The origin's transactions that block this region's readers or were skipped here.
     pub transactions: Vec<TransactionRow>,
-    /// Which region said so: the copy's own, or the origin, with what it last heard.
+    /// The region that reported the link: the mirror's own region, or the origin from its last known state.
     pub reported_by: String,
 }
 
-/// Whether a number is the whole truth.
+/// Whether a figure is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Known {
@@ -61,18 +61,18 @@ pub(super) struct FaultRow {
     pub message: String,
 }
 
-/// What would be lost if the region were lost now.
+/// The data that would be lost if the region failed now.
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct RiskRow {
     pub region: String,
-    /// Whether `events` are all that would be lost.
+    /// Whether `events` covers all of the region's shards.
     pub state: Known,
-    /// So many are known to be nowhere else.
+    /// Number of events known to be stored in no other region.
     pub events: u64,
     pub bytes: u64,
-    /// How long ago the oldest of them was published; null: that is not known.
+    /// Age of the oldest such event. `None` if unknown.
     pub seconds: Option<f64>,
-    /// Shards of which it is not known what would be lost: that comes on top.
+    /// Number of shards whose data at risk is unknown and not included.
     pub unknown_shards: u32,
 }
 
@@ -86,7 +86,8 @@ fn seconds(oldest_ms: u64, is_unknown: bool) -> Option<f64> {
     (!is_unknown).then_some(oldest_ms as f64 / 1000.0)
 }
 
-/// What is known of the whole cluster. What a region said before it became silent is not shown: it is not so any more.
+/// Builds the report from the cluster overview. Earlier reports of regions that are now unreachable are stale and
+/// omitted.
 pub(super) fn of_world(world: &GetWorldResponse) -> Look {
     let (speaking, silent): (Vec<_>, Vec<_>) =
         world.regions.iter().partition(|region| region.unreachable.is_empty());
@@ -106,7 +107,7 @@ pub(super) fn of_world(world: &GetWorldResponse) -> Look {
 
 fn of_link(told: &WorldLink) -> Option<LinkRow> {
     let row = row(told.link.as_ref()?, &told.reported_by);
-    // Copies that wait for each other have the origin's events from nobody.
+    // Mirrors that relay from each other receive none of the origin's events.
     let is_cut_off = told.state() == world_link::State::Unreachable && !row.relay.is_empty();
     Some(if is_cut_off { LinkRow { state: "unreachable", ..row } } else { row })
 }
@@ -125,7 +126,7 @@ fn risk_row(region: &str, risk: &AtRisk) -> RiskRow {
 fn row(link: &Link, reported_by: &str) -> LinkRow {
     let Backlog { events, bytes, oldest_ms, age_unknown } = link.backlog.unwrap_or_default();
     let is_known = is_known(link);
-    // What an origin says of a silent region is the most that may be missing there.
+    // An origin's figure for an unreachable region is an upper bound, not a lower bound.
     let is_least = is_known || link.region == reported_by;
     LinkRow {
         origin: link.origin.clone(),

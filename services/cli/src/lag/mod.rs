@@ -1,4 +1,5 @@
-//! `meridian lag`: how far each copy of each region is, and what would be lost with a region now.
+//! Implements `meridian lag`, which shows the lag of each mirror and the data that would be lost if a region failed
+//! now.
 
 mod look;
 
@@ -16,10 +17,10 @@ use serde_json::{Value, json};
 use self::look::{LinkRow, Look, RiskRow, of_world};
 use crate::overview::Overview;
 
-/// How long one node may take to answer for all, before each is asked.
+/// Time that one node gets to report on the whole cluster before each node is queried directly.
 const ONE_WITHIN: Duration = Duration::from_secs(2);
 
-/// `meridian lag`.
+/// Arguments for `meridian lag`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Refresh continuously until Ctrl-C.
@@ -38,13 +39,12 @@ pub struct Args {
     target: Target,
 }
 
-/// A look at the links, as JSON and for people.
+/// Renders the lag report as JSON and as text.
 pub fn shown(world: &GetWorldResponse) -> (Value, Page) {
     let look = of_world(world);
     (json!(look), page(&look))
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let mut overview = Overview::new(&args.target, args.timeout.min(ONE_WITHIN), args.timeout)?;
     let interrupted = tokio::signal::ctrl_c();
@@ -78,7 +78,7 @@ pub async fn run(args: Args) -> Outcome {
 
 fn print(look: &Look, watch: bool) -> Result<(), Failure> {
     use std::io::IsTerminal as _;
-    // Over the last look, where there is a screen to clear.
+    // On a terminal, clear the screen to replace the previous report.
     if watch && std::io::stdout().is_terminal() {
         output::line("\x1b[2J\x1b[H")?;
     }
@@ -94,7 +94,7 @@ fn page(look: &Look) -> Page {
     for link in &look.links {
         let round_trip = link.round_trip_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms"));
         let unknown = || "?".to_owned();
-        // It flows, and not from there.
+        // Events are flowing, but not directly from the origin.
         let state = if link.state == "live" && !link.relay.is_empty() { "relayed" } else { link.state };
         page.line(format_args!(
             "{:<20} {} {:>12} {:>12} {:>10} {:>12}",
@@ -133,7 +133,7 @@ fn page(look: &Look) -> Page {
     page
 }
 
-/// A line for each stream and state of the link's stalled and skipped transactions.
+/// Returns one line per stream and state for the link's stalled and skipped transactions.
 fn transactions(link: &LinkRow) -> Vec<String> {
     let mut summary: BTreeMap<(&str, &str, &str), (u64, u64)> = BTreeMap::new();
     for row in &link.transactions {
@@ -163,7 +163,7 @@ fn tone(state: &str) -> Tone {
     }
 }
 
-/// How many events are missing. Where that is not known, those that are known to be are better than nothing.
+/// Formats the number of missing events, or a lower bound if the exact number is unknown.
 fn events(link: &LinkRow) -> String {
     match (link.events, link.at_least) {
         (Some(events), _) => human::count(events),
@@ -172,8 +172,8 @@ fn events(link: &LinkRow) -> String {
     }
 }
 
-/// What the numbers count, where they seem to contradict each other: a copy may lack nothing that it has heard of, while its origin has
-/// not heard yet that all is stored there.
+/// Explains why the figures may seem inconsistent: a mirror can show no lag while its origin has not yet received the
+/// confirmation that everything is stored.
 fn counted(look: &Look) -> Option<&'static str> {
     look.at_risk.iter().any(|risk| risk.events > 0).then_some(
         "(link lag: events known to be missing from the mirror. Data at risk: events that no other \
@@ -181,7 +181,7 @@ fn counted(look: &Look) -> Option<&'static str> {
     )
 }
 
-/// What would be lost with a region, in a line.
+/// Describes a region's data at risk in one line.
 fn lost(risk: &RiskRow) -> String {
     let region = &risk.region;
     let known = match risk.events {

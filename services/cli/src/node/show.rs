@@ -1,4 +1,4 @@
-//! `meridian node show`: one node, as it sees itself.
+//! Implements `meridian node show`, which prints a node's own report.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::state;
 
-/// `node show`.
+/// Arguments for `node show`.
 #[derive(Debug, Args)]
 pub struct Show {
     /// Name or ID of the node. Defaults to the node that receives the request.
@@ -32,7 +32,7 @@ pub struct Show {
     target: Target,
 }
 
-/// A node as it is printed. What the node does not know is null.
+/// The output of `node show`. Values that the node did not report are `None`.
 #[derive(Debug, PartialEq, Serialize)]
 struct Sheet {
     node: u32,
@@ -41,19 +41,18 @@ struct Sheet {
     endpoint: String,
     state: &'static str,
     version: Option<String>,
-    /// In UTC.
+    /// Start time of the process, in UTC.
     started: Option<String>,
     disk_bytes: Option<u64>,
     disk_free_bytes: Option<u64>,
-    /// What its events and their index take.
+    /// Disk space used by events and their index.
     stored_bytes: Option<u64>,
-    /// When the disk is full if it goes on as in the last minutes; null: it does not grow.
+    /// Estimated time until the disk is full at the recent growth rate. `None` if usage is not growing.
     full_in_seconds: Option<f64>,
-    /// A `node.toml`.
+    /// The effective configuration, in `node.toml` format.
     configuration: String,
 }
 
-/// Runs the command.
 pub async fn run(args: Show) -> Outcome {
     let admin = args.target.any(args.timeout)?.admin();
     let topology = admin.topology().await?;
@@ -73,7 +72,7 @@ pub async fn run(args: Show) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// What a node says of itself, as JSON and for people.
+/// Renders a node's report as JSON and as text.
 pub fn shown(told: GetNodeResponse, names: &Names) -> (Value, String) {
     let sheet = Sheet::new(told, names);
     (json!(sheet), sheet.text(SystemClock.now(), names))

@@ -1,4 +1,4 @@
-//! `meridian publish`: the events of a file, each once and in order by key.
+//! Implements `meridian publish`, which publishes each event of a file exactly once and in order per key.
 
 mod progress;
 mod tally;
@@ -22,16 +22,16 @@ use tokio::sync::{Notify, mpsc};
 use self::progress::Progress;
 use self::tally::{Counted, Tally, count};
 
-/// What to do where a region takes nothing.
+/// Advice for a region that accepts no events.
 const ELSEWHERE: &str = "a region accepts events only while a majority of its nodes is running (see `meridian node list`). Start \
  the nodes that are down, or publish to another region with --region NAME or --endpoint URL";
-/// What to do where a quota lets nothing pass.
+/// Advice for a publisher that is blocked by a quota.
 const QUOTA: &str =
     "publishing is throttled by a quota (see `meridian quota list`). Raise the quota, or increase --timeout";
-/// How long a signal waits for what is under way.
+/// Time to wait for in-flight events after a signal.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// `meridian publish`.
+/// Arguments for `meridian publish`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Name of the stream.
@@ -142,7 +142,7 @@ fn header(text: &str) -> Result<Header, String> {
     Ok(Header { key: key.to_owned(), value: Some(value.to_owned().into()) })
 }
 
-/// The trace that the command is run in, as OpenTelemetry has it for programs that start others.
+/// Reads the trace context from the environment, following OpenTelemetry's convention for child processes.
 fn trace(variable: impl Fn(&str) -> Option<String>) -> Option<Trace> {
     let parent = variable("TRACEPARENT").filter(|parent| !parent.is_empty())?;
     let trace = Trace::new(&parent, &variable("TRACESTATE").unwrap_or_default());
@@ -168,21 +168,20 @@ impl Args {
     }
 }
 
-/// Why no more events were sent.
+/// The reason why sending stopped.
 enum End {
-    /// All were.
+    /// All events were sent.
     Whole,
-    /// What is no event.
+    /// The input contains an invalid value.
     Broken(Broken),
-    /// An event failed for good; the tally knows which.
+    /// An event failed permanently. The statistics record which one.
     Failed,
-    /// The publisher takes no more.
+    /// The publisher rejected the event on this line.
     Refused(u64, PublishError),
-    /// A signal, and how that ends the command.
+    /// A signal arrived; holds the resulting exit code.
     Interrupted(Exit),
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let client = args.target.region(args.timeout)?;
     if args.file == Path::new("-") && stdin().is_terminal() {
@@ -228,7 +227,7 @@ pub async fn run(args: Args) -> Outcome {
         }
     };
     progress.finish();
-    // What has no answer by now gets none.
+    // Dropping the publisher fails all deliveries that are still pending.
     drop(publisher);
     let _ = counter.await;
     if let (Some(field), keyless @ 1..) = (&args.key_field, keyless.into_inner()) {
@@ -245,7 +244,7 @@ pub async fn run(args: Args) -> Outcome {
     report(&args, &name, &tally.lock(), begun.elapsed(), end)
 }
 
-/// Looks the stream up, for as long as is allowed, or until a signal comes.
+/// Opens a publisher for the stream. Returns the exit code instead if a signal arrives first.
 async fn open(
     client: &Client,
     args: &Args,
@@ -265,7 +264,7 @@ async fn open(
     }
 }
 
-/// Where no node takes anything, others may; but not if it is a quota that has outlasted the publisher's patience.
+/// Adds advice to a timeout: try another region, or raise the quota if throttling caused it.
 fn with_advice(mut failure: Failure) -> Failure {
     if failure.exit == Exit::Unreachable && failure.message.contains(Reason::QuotaExceeded.as_str()) {
         failure.exit = Exit::Refused;
@@ -276,7 +275,7 @@ fn with_advice(mut failure: Failure) -> Failure {
     failure
 }
 
-/// Sends every event, and waits for the answers; after a signal only for a short while.
+/// Sends all events and waits for their acknowledgements. After a signal it waits only for `SHUTDOWN_GRACE`.
 async fn send_all(
     publisher: &Publisher,
     mut lines: mpsc::Receiver<Result<Vec<Line>, Broken>>,
@@ -301,7 +300,7 @@ async fn send_all(
                 keyless.fetch_add(u64::from(event.key.is_none()), Ordering::Relaxed);
                 match publisher.send(event).await {
                     Ok(delivery) => {
-                        // The counter lives as long as this.
+                        // The counter task outlives this sender, so sending cannot fail.
                         let _ = sent.send(Counted { line: number, index, bytes, delivery });
                     }
                     Err(error) => return End::Refused(number, error),
@@ -327,7 +326,7 @@ async fn send_all(
                 let _ = tokio::time::timeout(GRACE, publisher.flush()).await;
                 End::Interrupted(exit)
             }
-            // The tally keeps the failures.
+            // Failures are recorded in the statistics.
             _ = answers => end,
         },
     }
@@ -346,7 +345,8 @@ impl Pace {
 
     async fn wait(&mut self) {
         let now = Instant::now();
-        // Timers are no finer than a millisecond; what is late is made up for, but not a long stand-still.
+        // Timers have millisecond resolution, so skip shorter sleeps. Catch up on small delays, but not on a long
+        // stall.
         if self.next > now + Duration::from_millis(1) {
             tokio::time::sleep_until(self.next.into()).await;
         }
@@ -370,15 +370,15 @@ fn report(args: &Args, file: &str, tally: &Tally, took: Duration, end: End) -> O
         );
     }
     let mut so_far = tally.so_far();
-    // Behind a broken line nothing is stored: that case has a word of its own.
+    // Nothing after an invalid line is stored, and that case has its own advice.
     if tally.first_failure().is_some() || !matches!(end, End::Broken(_)) {
         so_far += &tally.how_to_go_on();
     }
     outcome(file, tally.first_failure(), end, &so_far)
 }
 
-/// How the command ends. Where an event failed and a line is broken too, both are told: who mends only one runs into the
-/// other.
+/// Returns the command's result. If an event failed and a line is also invalid, both are reported so that both can be
+/// fixed at once.
 fn outcome(file: &str, failed: Option<&(u64, PublishError)>, end: End, so_far: &str) -> Outcome {
     let broken = match &end {
         End::Broken(Broken { number, reason, .. }) => {
@@ -409,7 +409,8 @@ fn outcome(file: &str, failed: Option<&(u64, PublishError)>, end: End, so_far: &
     }
 }
 
-/// All before the broken one is stored, once, and nothing behind it: so counting is enough.
+/// Suggests a `--skip` value. A count suffices, because all earlier events are stored exactly once and no later event
+/// is.
 fn how_to_go_on(Broken { before, can_be_skipped, .. }: &Broken) -> String {
     let mended = format!("fix the input and resume with --skip {before}");
     let left_out = format!("skip this event with --skip {}", before + 1);
@@ -508,7 +509,7 @@ mod tests {
             (0, false, ""),
         ] {
             let ended = outcome("x", None, broken(before, can_be_skipped), "so far");
-            let Err(one) = ended else { panic!("it is broken") };
+            let Err(one) = ended else { panic!("invalid input must fail") };
             let message = format!("x, line 9: no JSON\nstopped at that line; so far{advice}");
             assert_eq!((one.exit, one.message), (Exit::BadInput, message));
         }

@@ -1,4 +1,4 @@
-//! How far publishing is: a bar on a terminal, else a line every few seconds. On stderr.
+//! Shows publishing progress on stderr: a bar on a terminal, or a line every few seconds otherwise.
 
 use std::io::IsTerminal as _;
 use std::sync::Arc;
@@ -13,20 +13,20 @@ use super::ELSEWHERE;
 use super::tally::Tally;
 
 const LINE_EVERY: Duration = Duration::from_secs(5);
-/// After so long it is said why nothing is published.
+/// Delay before explaining that events are buffered until one has the requested field.
 const SILENCE: Duration = Duration::from_secs(2);
-/// After so long without an acknowledgement it is said what else one can do.
+/// Time without an acknowledgement after which advice is printed.
 const STANDSTILL: Duration = Duration::from_secs(8);
 
 pub struct Progress {
     bar: Option<ProgressBar>,
     size: Option<u64>,
     position: Arc<AtomicU64>,
-    /// Whether events are held back; none once that was said.
+    /// Whether events are being buffered. `None` once that has been reported.
     holds_back: Option<Arc<AtomicBool>>,
     begun: Instant,
     said: Instant,
-    /// How many events were acknowledged when that last changed, and when.
+    /// The acknowledged event count and the time at which it last changed.
     moved: (u64, Instant),
     is_advised: bool,
 }
@@ -87,7 +87,7 @@ impl Progress {
         }
     }
 
-    /// Above the bar, where there is one.
+    /// Prints a message, above the progress bar if there is one.
     fn say(&self, text: &str) {
         match &self.bar {
             Some(bar) => bar.println(format!("meridian: {text}")),

@@ -1,4 +1,4 @@
-//! What was acknowledged.
+//! Tracks the outcome of published events and builds the summary.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,19 +13,19 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{Notify, mpsc};
 
-/// An event under way.
+/// An event that was sent and is awaiting its outcome.
 pub struct Counted {
-    /// Its line, from 1.
+    /// Input line of the event, counted from 1.
     pub line: u64,
-    /// Which of the file's events it is, from 1.
+    /// Position among the input's events, counted from 1.
     pub index: u64,
-    /// Its size.
+    /// Size of the event's value.
     pub bytes: u64,
-    /// What will become of it.
+    /// Resolves to the acknowledgement or the error.
     pub delivery: Delivery,
 }
 
-/// Counts what becomes of events, in the order in which they were sent, until no more come.
+/// Records the outcome of each event in send order, until the channel closes.
 pub async fn count(mut deliveries: mpsc::UnboundedReceiver<Counted>, tally: Arc<Mutex<Tally>>) {
     while let Some(Counted { line, index, bytes, mut delivery }) = deliveries.recv().await {
         let result = (&mut delivery).await;
@@ -36,27 +36,28 @@ pub async fn count(mut deliveries: mpsc::UnboundedReceiver<Counted>, tally: Arc<
     }
 }
 
-/// What was acknowledged so far.
+/// Running statistics of a publish command.
 pub struct Tally {
     acknowledged: u64,
     bytes: u64,
     duplicates: u64,
-    /// Not acknowledged, and not in the log.
+    /// Failed events that are known not to be stored.
     missing: u64,
-    /// Not acknowledged; they may be in the log.
+    /// Failed events that may have been stored.
     unknown: u64,
-    /// Every line up to this one is acknowledged.
+    /// Last line up to which all events are acknowledged.
     through: u64,
-    /// Every event of the file up to this one, and so many behind it.
+    /// Index of the last event up to which all events are acknowledged.
     through_event: u64,
     beyond: u64,
     first_failure: Option<(u64, PublishError)>,
     failed: Arc<Notify>,
     latency: Histogram<u64>,
     lanes: BTreeMap<Lane, LaneTally>,
-    /// How many regions events were to be in, as the command says, or the stream where some were missing; 0: neither.
+    /// Required number of regions, from `--regions` or from the stream's minimum if an event missed it. 0 if neither
+    /// applies.
     regions: u32,
-    /// Acknowledged before so many had them.
+    /// Events acknowledged before they reached the required number of regions.
     not_in_regions: u64,
 }
 
@@ -87,7 +88,7 @@ impl Tally {
         }
     }
 
-    /// Of events that are to be in so many regions.
+    /// Sets the required number of regions.
     pub fn for_regions(self, regions: Option<u32>) -> Self {
         Self { regions: regions.unwrap_or(0), ..self }
     }
@@ -125,7 +126,7 @@ impl Tally {
         lane.events += 1;
     }
 
-    /// So many regions had an event when it was acknowledged, and so many more were to have it.
+    /// Records that an event was in `stored_in` regions when acknowledged, with `missing` more required.
     fn add_regions(&mut self, there: usize, missing: u32) {
         if missing > 0 {
             self.not_in_regions += 1;
@@ -133,7 +134,7 @@ impl Tally {
         }
     }
 
-    /// Rings when something failed for good.
+    /// Returns a handle that is notified when an event fails permanently.
     pub fn failed(&self) -> Arc<Notify> {
         Arc::clone(&self.failed)
     }
@@ -146,7 +147,7 @@ impl Tally {
         self.first_failure.as_ref()
     }
 
-    /// What holds, whatever went wrong.
+    /// Describes how many events are acknowledged, unconfirmed and not stored.
     pub fn so_far(&self) -> String {
         let mut text = format!("{} acknowledged", human::events(self.acknowledged));
         if self.through > 0 {
@@ -163,7 +164,7 @@ impl Tally {
         text
     }
 
-    /// What to do to publish the rest, after all that was sent has its outcome.
+    /// Explains how to publish the remaining events. Call it once every sent event has an outcome.
     pub fn how_to_go_on(&self) -> String {
         let twice = match self.beyond + self.unknown {
             0 => String::new(),
@@ -177,7 +178,7 @@ impl Tally {
         }
     }
 
-    /// Acknowledged events that are gone: their stream was deleted meanwhile, and created again.
+    /// Counts the acknowledged events that were lost because the stream was deleted and recreated while publishing.
     pub fn deleted(&self) -> u64 {
         let now = self.lanes.keys().map(|lane| lane.stream).max();
         self.lanes.iter().filter(|(lane, _)| Some(lane.stream) != now).map(|(_, tally)| tally.events).sum()
@@ -219,31 +220,32 @@ impl Tally {
     }
 }
 
-/// An hour, in microseconds: what takes longer counts as this.
+/// Largest latency in the histogram, one hour. Longer latencies are clamped.
 const LONGEST: u64 = 3_600_000_000;
 
-/// Three digits, from a microsecond to the longest.
+/// Creates a latency histogram in microseconds with three significant digits.
 fn histogram() -> Histogram<u64> {
     Histogram::new_with_max(LONGEST, 3)
         .unwrap_or_else(|_| unreachable!("three significant digits are allowed"))
 }
 
-/// What a run came to.
+/// The final report of a publish command.
 #[derive(Debug, Serialize)]
 pub struct Summary {
     stream: String,
-    /// Acknowledged.
+    /// Number of acknowledged events.
     events: u64,
     bytes: u64,
-    /// Acknowledged by an earlier try whose answer was lost.
+    /// Events already stored by an earlier attempt whose response was lost.
     duplicates: u64,
     not_published: u64,
     unanswered: u64,
-    /// Acknowledged, and gone with a stream that was deleted meanwhile.
+    /// Acknowledged events that were lost because their stream was deleted.
     deleted: u64,
-    /// How many regions events were to be in, as the command says, or the stream where some were missing; 0: neither.
+    /// Required number of regions, from `--regions` or from the stream's minimum if an event missed it. 0 if neither
+    /// applies.
     regions: u32,
-    /// Stored, but not in so many of them yet when the time had passed.
+    /// Stored events that had not reached the required number of regions by the timeout.
     not_in_regions: u64,
     through_line: u64,
     seconds: f64,
@@ -314,7 +316,7 @@ mod tests {
 
     #[test]
     fn events_that_are_not_everywhere_yet_are_counted_and_told() {
-        // The second is of a stream that asks for more than the command.
+        // In the second case, the requirement comes from the stream instead of the command.
         for (asked, wanted) in [(Some(2), 2), (None, 3)] {
             let mut tally = Tally::new().for_regions(asked);
             tally.add((1, 1), 10, ack(0, 1));

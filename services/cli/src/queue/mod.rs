@@ -1,4 +1,5 @@
-//! `meridian queue`: work queues as their operators see them. They are groups too, so the code of `group` lists, shows, resets and deletes them.
+//! Implements `meridian queue`, which manages work queues. A queue is a kind of group, so `list`, `describe`, `reset`
+//! and `delete` reuse the `group` module.
 
 mod place;
 mod settings;
@@ -21,7 +22,7 @@ const SCOPE: &str = "Scope of the queue. With `region` (the default for a new qu
  workers. With `global`, the queue serves workers in all regions and fails over between regions. A \
  global queue cannot become regional again";
 
-/// What to do with work queues.
+/// Subcommands of `meridian queue`.
 #[derive(Debug, Subcommand)]
 #[command(mut_subcommands(in_words_of_queues))]
 pub enum Command {
@@ -49,7 +50,7 @@ pub enum Command {
     Work(work::Work),
 }
 
-/// What is written of groups in the options that both have.
+/// Replaces the group wording in the help of arguments shared with `meridian group`.
 fn in_words_of_queues(command: clap::Command) -> clap::Command {
     let is_of_one = command.get_arguments().any(|arg| arg.get_id() == "group");
     command.mut_args(|arg| match arg.get_id().as_str() {
@@ -60,7 +61,7 @@ fn in_words_of_queues(command: clap::Command) -> clap::Command {
     })
 }
 
-/// `queue create`.
+/// Arguments for `queue create`.
 #[derive(Debug, Args)]
 pub struct Create {
     #[command(flatten)]
@@ -81,7 +82,7 @@ pub struct Create {
     json: bool,
 }
 
-/// `queue update`.
+/// Arguments for `queue update`.
 #[derive(Debug, Args)]
 pub struct Update {
     #[command(flatten)]
@@ -98,7 +99,7 @@ pub struct Update {
     json: bool,
 }
 
-/// `queue redrive`.
+/// Arguments for `queue redrive`.
 #[derive(Debug, Args)]
 pub struct Redrive {
     #[command(flatten)]
@@ -111,26 +112,26 @@ pub struct Redrive {
     json: bool,
 }
 
-/// A queue that was made or changed, as it is printed.
+/// The JSON output of `queue create` and `queue update`.
 #[derive(Debug, Serialize)]
 struct Row<'a> {
     stream: &'a str,
     queue: &'a str,
-    /// Whether it is new.
+    /// Whether this command created the queue.
     created: bool,
     #[serde(flatten)]
     settings: ShownSettings,
 }
 
-/// What became of the dead letters, as it is printed.
+/// The JSON output of `queue redrive`.
 #[derive(Debug, Serialize)]
 struct Redriven {
     redriven: u32,
-    /// The stream has dropped these, and their dead letters lack their content.
+    /// Dead letters that cannot be redriven, because the stream has deleted the original events and the dead letters
+    /// lack their content.
     gone: u32,
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => create(args).await,
@@ -154,7 +155,8 @@ async fn create(args: Create) -> Outcome {
     if let Some(scope) = args.scope {
         let answer = admin.set_group_scope(stream, queue, scope.into()).await;
         if answer.is_err() && created {
-            // Workers would otherwise use a regional queue that nobody asked for. The refusal is the error to report.
+            // Delete the new queue, or workers would use a regional queue that nobody requested. The scope error is
+            // the one to report.
             let _ = admin.delete_group(stream, queue).await;
         }
         near::group(&admin, stream, queue, answer).await?;
@@ -179,17 +181,17 @@ async fn update(args: Update) -> Outcome {
     }
     args.which.set_protection(&admin, Kind::Queue, args.deletion_protection).await?;
     let mut settings = found.queue.unwrap_or_default();
-    // Whoever names a stream must be allowed to publish there, and this one needs no name.
+    // Naming a dead-letter stream requires permission to publish to it, so omit the default name.
     if settings.dead_letters == format!("{stream}.{queue}.dead") {
         settings.dead_letters.clear();
     }
-    // One that somebody deletes meanwhile is made anew, from the start.
+    // If the queue was deleted concurrently, this recreates it at the start of the stream.
     let answer = admin.put_queue(stream, queue, args.wanted.over(settings), StartFrom::Start).await;
     let (settings, created) = near::stream(&admin, stream, answer).await?;
     print(&Row { stream, queue, created, settings: settings.into() }, "now has these settings:", args.json)
 }
 
-/// Says what became of a queue, and how it is set. `known`: of one that is not new.
+/// Prints the queue's settings. `existing_message` is shown if the queue already existed.
 fn print(row: &Row<'_>, known: &str, as_json: bool) -> Outcome {
     if as_json {
         output::json(row)?;

@@ -1,4 +1,4 @@
-//! Which event is meant: by its partition, its region and its offset. Pure.
+//! Parses and formats an event's position: its partition, origin region and offset.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,21 +9,21 @@ use meridian_terminal::near;
 use meridian_types::{Incarnation, Lane, Offset, Origin, Partition, RegionId, StreamId};
 use serde::Deserialize;
 
-/// What is taken, for messages.
+/// Description of the accepted forms, for error messages.
 const FORMS: &str =
     "expected PARTITION/REGION/OFFSET, such as 3/us/17, or a line of `consume --with-metadata` output";
 
-/// An event's place, with the names that people know.
+/// An event's position, with the origin region given by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     partition: u32,
     region: String,
-    /// Which time the region was founded.
+    /// Incarnation of the origin region, 1 unless it was restored.
     incarnation: u16,
     offset: u64,
 }
 
-/// What `consume --with-metadata` prints of it; the rest of the event does not matter.
+/// The position fields in a line of `consume --with-metadata` output. Other fields are ignored.
 #[derive(Deserialize)]
 struct Row {
     partition: u32,
@@ -42,7 +42,7 @@ struct HeaderRow {
 }
 
 impl Row {
-    /// Of a dead letter: the place that the event had when it was handled.
+    /// For a dead letter, returns the position of the original event from its headers.
     fn before_it_was_dead(&self) -> Option<Place> {
         let said = |name: &str| {
             let header = self.headers.iter().rfind(|header| header.name == name)?;
@@ -99,7 +99,7 @@ impl fmt::Display for Place {
 }
 
 impl Place {
-    /// The place of an event of that lane.
+    /// Creates the position of the event at `offset` in `lane`.
     pub fn new(lane: Lane, offset: Offset, regions: &Regions) -> Self {
         let RegionId(id) = lane.origin.region;
         let region = regions.get(&lane.origin.region).cloned().unwrap_or_else(|| format!("r{id}"));
@@ -107,7 +107,8 @@ impl Place {
         Self { partition, region, incarnation, offset: offset.0 }
     }
 
-    /// As nodes know it. What `publish --json` calls a region is its number.
+    /// Resolves the position to a lane and an offset. The region can also be a numeric ID, as `publish --json` prints
+    /// it.
     pub fn find(&self, stream: StreamId, regions: &Regions) -> Result<(Lane, Offset), Failure> {
         let by_name = regions.iter().find(|(_, name)| **name == self.region).map(|(id, _)| *id);
         let by_number = || self.region.parse().ok().map(RegionId).filter(|id| regions.contains_key(id));

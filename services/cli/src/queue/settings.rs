@@ -1,11 +1,11 @@
-//! A queue's settings, as a command line says them. Pure.
+//! Command-line options for a work queue's settings.
 
 use std::time::Duration;
 
 use meridian_sdk::v1::QueueSettings;
 use meridian_terminal::human;
 
-/// What a command line says; what it leaves out stays, or is as usual.
+/// Queue settings given on the command line. An omitted option keeps its current or default value.
 #[derive(Debug, Default, clap::Args)]
 pub struct Wanted {
     /// Lease duration (visibility timeout), 1s to 12h. A worker must complete the event or renew the lease within this
@@ -32,7 +32,7 @@ pub struct Wanted {
     delay: Option<Duration>,
 }
 
-/// On the wire nothing stands for the usual time, which is not what somebody means who writes `0s`.
+/// Parses a duration and rejects zero, which the API would treat as the default.
 fn some_time(text: &str) -> Result<Duration, String> {
     match human::parse_time(text)? {
         time if time.as_millis() == 0 => {
@@ -43,7 +43,7 @@ fn some_time(text: &str) -> Result<Duration, String> {
 }
 
 impl Wanted {
-    /// The settings with what was said.
+    /// Overrides `settings` with the options that were given.
     pub fn over(self, settings: QueueSettings) -> QueueSettings {
         QueueSettings {
             lease_ms: self.lease.map_or(settings.lease_ms, millis),

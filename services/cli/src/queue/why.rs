@@ -1,4 +1,4 @@
-//! `meridian queue why`: in words, where an event is and what it waits for.
+//! Implements `meridian queue why`, which explains an event's state in a queue.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ use super::place::Place;
 use crate::group::Which;
 use crate::region_names::region_names;
 
-/// What is said of a state that came later.
+/// Error message for a state added in a later version.
 const NEWER: &str = "the node returned an event state that this version does not recognise; use the same version of \
  `meridian` as the node";
 
-/// `queue why`.
+/// Arguments for `queue why`.
 #[derive(Debug, Args)]
 pub struct Why {
     #[command(flatten)]
@@ -39,17 +39,17 @@ enum Where {
     Delayed,
     BehindKey,
     Done,
-    /// The queue begins behind it.
+    /// The event is before the queue's start position.
     BeforeQueue,
     Dead,
-    /// The stream dropped it before it was handled.
+    /// The stream deleted the event before it was processed.
     Lost,
-    /// The end of a transaction, or an event of one that was not committed.
+    /// The offset holds a transaction marker, or an event of an aborted transaction.
     NoEvent,
     BehindTransaction,
 }
 
-/// Where an event is, as it is printed.
+/// An event's state in a queue, as shown in text and JSON output.
 #[derive(Debug, Serialize)]
 struct Shown {
     state: Where,
@@ -58,10 +58,10 @@ struct Shown {
     #[serde(skip_serializing_if = "Option::is_none")]
     until_ms: Option<u64>,
     tries: u32,
-    /// Why the last try failed.
+    /// Reason for the last failed attempt.
     #[serde(skip_serializing_if = "String::is_empty")]
     reason: String,
-    /// The earlier event of its key that it waits for, as `queue why` takes it.
+    /// Position of the earlier event with the same key that blocks this one, as `queue why` accepts it.
     #[serde(skip_serializing_if = "Option::is_none")]
     behind: Option<String>,
 }
@@ -89,7 +89,7 @@ impl Shown {
             State::Leased => Where::Leased,
             State::Delayed => Where::Delayed,
             State::BehindKey => Where::BehindKey,
-            // Nothing else is to be said of what is done.
+            // A completed event has no reason, so a reason means that it precedes the queue.
             State::Done if !answer.reason.is_empty() => Where::BeforeQueue,
             State::Done => Where::Done,
             State::Dead => Where::Dead,
@@ -115,7 +115,7 @@ impl Shown {
         })
     }
 
-    /// The same in a sentence.
+    /// Describes the state in one sentence.
     fn told(&self, now_ms: i64) -> String {
         let until = self.until_ms.map(|ms| at(ms, now_ms)).unwrap_or_default();
         let failed = self.failed();
@@ -144,7 +144,7 @@ impl Shown {
         }
     }
 
-    /// `3 tries failed, the last because it is no JSON`.
+    /// Describes the failed attempts, such as `3 attempts failed, last reason: no JSON`.
     fn failed(&self) -> String {
         let reason = &self.reason;
         match (self.tries, reason.is_empty()) {
@@ -162,7 +162,7 @@ impl Shown {
     }
 }
 
-/// `2026-01-02T03:04:05Z (in 12 s)`.
+/// Formats a future time, such as `2026-01-02T03:04:05Z (in 12 s)`.
 fn at(ms: u64, now_ms: i64) -> String {
     let left = ms.saturating_sub(u64::try_from(now_ms).unwrap_or_default());
     format!("{} (in {})", moment::text(ms), human::about(Duration::from_millis(left)))

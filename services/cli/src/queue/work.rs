@@ -1,4 +1,4 @@
-//! `meridian queue work`: runs a command for each event of a queue.
+//! Implements `meridian queue work`, which runs a command for each event of a queue.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind, Write as _};
@@ -28,12 +28,12 @@ use super::place::Place;
 use crate::group::Which;
 use crate::region_names::region_names;
 
-/// By this exit code a command says that the event can never be handled: EX_DATAERR of sysexits.h.
+/// Exit code with which a command rejects an event permanently: `EX_DATAERR` from `sysexits.h`.
 const NEVER: i32 = 65;
-/// Says to the command which try it is, from 1 on.
+/// Environment variable that holds the attempt number, starting at 1.
 const TRY: &str = "MERIDIAN_TRY";
 
-/// `queue work`.
+/// Arguments for `queue work`.
 #[derive(Debug, Args)]
 pub struct Work {
     #[command(flatten)]
@@ -57,20 +57,20 @@ pub struct Work {
     command: Vec<OsString>,
 }
 
-/// What each event is given to.
+/// Runs the command for each event. Shared by all workers.
 struct Runner {
     command: Vec<OsString>,
     with_metadata: bool,
     regions: Regions,
-    /// Ends all workers.
+    /// Stops all workers when cancelled.
     stop: CancellationToken,
-    /// How many events may still be taken, besides one for each worker; none: there is no limit.
+    /// Number of events that may still be leased, in addition to one per worker. `None` without `--limit`.
     left: Option<Mutex<u64>>,
-    /// Why no event can be handled here.
+    /// Set if the command cannot be started at all.
     broken: OnceLock<String>,
 }
 
-/// Checks that there is such a program, before an event is taken for it. One that starts and fails is another matter.
+/// Checks that the program exists and is executable before any event is leased.
 fn check_program(name: &OsStr) -> Result<(), Failure> {
     let is_path = name.as_encoded_bytes().contains(&b'/');
     let folders = std::env::var_os("PATH").unwrap_or_default();
@@ -96,7 +96,7 @@ pub async fn work(args: Work) -> Outcome {
     let Which { stream, group: queue, .. } = &args.which;
     let stop = CancellationToken::new();
     let signals = Signals::stopping(stop.clone())?;
-    // A worker that has several events may get some beyond the limit, and each would count as tried.
+    // With a limit, each worker leases one event at a time. A larger batch could exceed the limit and use up attempts.
     let (workers, concurrency) = match args.limit {
         Some(limit) => (limit.min(u64::from(args.concurrency)), 1),
         None => (1, usize::from(args.concurrency)),
@@ -120,7 +120,7 @@ pub async fn work(args: Work) -> Outcome {
     }
 }
 
-/// Has a worker handle events until all are to end, or it may take no more.
+/// Runs a worker until all workers are stopped or it reaches the event limit.
 async fn keep_at(worker: QueueWorker, runner: Arc<Runner>) -> Result<(), SdkError> {
     let (stopper, stop) = (worker.stopper(), runner.stop.clone());
     let of_turns = stopper.clone();
@@ -140,7 +140,7 @@ async fn keep_at(worker: QueueWorker, runner: Arc<Runner>) -> Result<(), SdkErro
     ended
 }
 
-/// An event's time with its worker. When it is over, however it ended, the worker takes another one or ends.
+/// Lives while one event is processed. On drop, it stops the worker if the event limit is reached.
 struct Turn {
     runner: Arc<Runner>,
     stopper: Stopper,
@@ -196,26 +196,27 @@ impl Runner {
     }
 }
 
-/// A command with all that it has begun, until it ends by itself.
+/// Kills a command's process group on drop, unless the command has already exited.
 struct Processes(Option<Pid>);
 
 impl Drop for Processes {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // Those that are not there any more need no end.
+            // Ignore the error if the processes have already exited.
             let _ = killpg(group, Signal::SIGKILL);
         }
     }
 }
 
-/// Gives a command its input, and waits for its end. If this is dropped, it is killed with all that it has begun: its event is tried again.
+/// Runs a command with `input` on stdin and waits for it to exit. Dropping the future kills the command and its
+/// children, and the event is retried.
 async fn run(command: &[OsString], input: Bytes, tries: u32) -> io::Result<Output> {
     let mut child = Command::new(&command[0])
         .args(&command[1..])
         .env(TRY, tries.to_string())
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())
-        // Ctrl-C is for the worker: what was begun is finished.
+        // A separate process group keeps Ctrl-C from reaching the command, so that it can finish its event.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()?;
@@ -223,7 +224,7 @@ async fn run(command: &[OsString], input: Bytes, tries: u32) -> io::Result<Outpu
     let (stdin, stderr) = (child.stdin.take(), child.stderr.take());
     let feed = async move {
         if let Some(mut stdin) = stdin {
-            // Whoever does not read it to the end says by its exit code whether that was well.
+            // The command need not read all input. Its exit code decides the result.
             let _ = stdin.write_all(&input).await;
         }
     };
@@ -236,7 +237,7 @@ async fn run(command: &[OsString], input: Bytes, tries: u32) -> io::Result<Outpu
     };
     let end = async {
         let status = child.wait().await;
-        // From now on its number may be another's.
+        // The process ID can be reused from now on, so it must not be killed.
         processes.0 = None;
         status
     };
@@ -244,7 +245,7 @@ async fn run(command: &[OsString], input: Bytes, tries: u32) -> io::Result<Outpu
     Ok(Output { status: status?, stdout: Vec::new(), stderr: stderr? })
 }
 
-/// What the queue is told.
+/// Converts the command's exit status and stderr to the job's result.
 fn outcome(output: &Output) -> Result<(), JobError> {
     if output.status.success() {
         return Ok(());
@@ -307,12 +308,12 @@ mod tests {
         let script = format!("sleep 600 & echo $! > {0}.new; mv {0}.new {0}; wait", file.display());
         let command = ["sh", "-c", script.as_str()].map(OsString::from);
         tokio::select! {
-            output = run(&command, Bytes::new(), 1) => panic!("it ended: {output:?}"),
+            output = run(&command, Bytes::new(), 1) => panic!("the command exited early: {output:?}"),
             () = until(|| file.exists()) => {}
         }
         let begun = std::fs::read_to_string(&file).unwrap();
         let stat = format!("/proc/{}/stat", begun.trim());
-        // Nobody may have looked after the dead yet.
+        // The killed process may still be a zombie.
         until(|| !std::fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z "))).await;
     }
 }

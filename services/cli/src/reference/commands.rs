@@ -1,4 +1,4 @@
-//! The commands, as clap knows them.
+//! Generates the command reference from the clap definitions.
 
 use clap::{Arg, Command};
 use meridian_connect::options::WHOM;
@@ -11,7 +11,7 @@ This page lists every command and option; `meridian COMMAND --help` prints the s
 progress, warnings and errors to stderr.
 ";
 
-/// A command that does something, with the names that lead to it.
+/// A command without subcommands, and its full command path.
 struct Leaf<'a> {
     path: String,
     command: &'a Command,
@@ -52,7 +52,7 @@ fn section(leaf: &Leaf<'_>) -> String {
     let usage = leaf.command.clone().render_usage().to_string();
     let usage = usage.trim_start_matches("Usage: ");
     let mut text = format!("\n## {}\n\n{}\n\n```\n{usage}\n```\n", leaf.path, about(leaf.command, true));
-    // The exit codes are the same for all.
+    // The common exit code table appears once at the top of the page, so it is filtered out below.
     for alias in leaf.command.get_visible_aliases() {
         text += &format!("\nAlias: `{alias}`\n");
     }
@@ -70,7 +70,7 @@ fn section(leaf: &Leaf<'_>) -> String {
     text + &more
 }
 
-/// Those that say whom a command talks to, each once.
+/// Returns the connection options of all commands, without duplicates.
 fn target_options<'a>(leaves: &[Leaf<'a>]) -> Vec<&'a Arg> {
     let mut found: Vec<&Arg> = Vec::new();
     for arg in leaves.iter().flat_map(|leaf| shown(leaf.command)).filter(|arg| is_target(arg)) {
@@ -102,7 +102,7 @@ fn options<'a>(args: impl IntoIterator<Item = &'a Arg>) -> String {
     table(["option", "default", "description"], args.into_iter().map(row))
 }
 
-/// `-p`, `--partitions N`
+/// Formats an option's syntax, such as `-p`, `--partitions N`.
 fn written(arg: &Arg) -> String {
     let values: Vec<&str> = arg.get_value_names().into_iter().flatten().map(|name| name.as_str()).collect();
     let value = if arg.get_action().takes_values() { values.join(" ") } else { String::new() };
@@ -125,7 +125,7 @@ fn about(command: &Command, long: bool) -> String {
     text.map(|text| sentence(&text.to_string())).unwrap_or_default()
 }
 
-/// clap takes the last stop away.
+/// Restores the final full stop, which clap removes.
 fn sentence(text: &str) -> String {
     if text.is_empty() || text.ends_with(['.', '?']) { text.to_owned() } else { format!("{text}.") }
 }

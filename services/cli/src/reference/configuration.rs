@@ -1,4 +1,4 @@
-//! The keys of `node.toml`.
+//! Generates the reference page for the keys of `node.toml`.
 
 use super::{head, table};
 use crate::config::keys::{Key, Unset, sections};

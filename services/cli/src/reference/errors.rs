@@ -1,4 +1,4 @@
-//! The reasons of errors, and those for which a copy takes nothing more.
+//! Generates the reference page for error reasons and link faults.
 
 use meridian_node::FaultReason;
 use meridian_sdk::Reason;
@@ -43,7 +43,7 @@ pub fn page() -> String {
         + &table(["reason", "meaning", "remedy"], faults)
 }
 
-/// `NotFound` → `NOT_FOUND`, as gRPC writes its codes.
+/// Converts `NotFound` to `NOT_FOUND`, the spelling of gRPC status codes.
 fn screaming(name: &str) -> String {
     let mut text = String::new();
     for (at, letter) in name.char_indices() {

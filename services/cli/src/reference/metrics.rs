@@ -1,4 +1,4 @@
-//! The metrics of a node, by the table that makes them.
+//! Generates the reference page for a node's metrics from their definitions.
 
 use meridian_node::{MetricRow, list_metrics};
 

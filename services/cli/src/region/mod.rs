@@ -1,4 +1,4 @@
-//! `meridian region`: what holds for a region as a whole.
+//! Implements `meridian region`, which changes settings of a whole region or restores it.
 
 mod restore;
 
@@ -21,7 +21,7 @@ pub enum Command {
     Restore(restore::Restore),
 }
 
-/// `region set-replication`.
+/// Arguments for `region set-replication`.
 #[derive(Debug, Args)]
 pub struct SetReplication {
     /// Replicas per shard, from 1 to the number of active nodes in the region. 3 replicas tolerate the loss of one
@@ -35,7 +35,6 @@ pub struct SetReplication {
     target: Target,
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     let args = match command {
         Command::SetReplication(args) => args,

@@ -1,4 +1,5 @@
-//! `meridian region restore`: a region that lost a majority of its disks goes on under its next incarnation.
+//! Implements `meridian region restore`, which restarts a region that lost a majority of its disks as its next
+//! incarnation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,10 +15,10 @@ use meridian_terminal::{human, near, output};
 use meridian_types::NodeId;
 use serde::Serialize;
 
-/// A node that does not answer for so long is taken as silent.
+/// A node that does not respond within this time is treated as unreachable.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
-/// `region restore`.
+/// Arguments for `region restore`.
 #[derive(Debug, Args)]
 pub struct Restore {
     /// Name of the region to restore.
@@ -39,53 +40,52 @@ pub struct Restore {
     target: Anywhere,
 }
 
-/// What a restore would do.
+/// The expected effect of a restore.
 #[derive(Debug, PartialEq, Serialize)]
 struct Plan {
     region: String,
-    /// The one that ends.
+    /// The incarnation that the restore ends.
     incarnation: u32,
-    /// The nodes that decide in the region.
+    /// The voter set that the catalog checks for a lost majority.
     voters: Vec<u32>,
     lost: Vec<u32>,
-    /// The nodes that found it anew.
+    /// The surviving nodes that bootstrap the new incarnation.
     founders: Vec<u32>,
-    /// By number.
+    /// The recoverable data of each shard, in shard order.
     shards: Vec<Recovered>,
-    /// What is left of every incarnation that is over then, and with whom.
+    /// The remaining data of every incarnation that has ended after the restore, and the nodes that hold it.
     #[serde(skip)]
     past: Vec<v1::PastShards>,
-    /// Events that were known of and that nobody who answers has; null: nobody who answers can say.
+    /// Known events that no reachable node stores. `None` if no reachable node can tell.
     missing_events: Option<u64>,
     missing_bytes: Option<u64>,
-    /// Nodes, of any region, that did not answer: they may have more.
+    /// Nodes in any region that did not respond and may store more data.
     silent: Vec<u32>,
 }
 
-/// What is left of a shard.
+/// The recoverable part of one shard.
 #[derive(Debug, PartialEq, Serialize)]
 struct Recovered {
     number: u32,
-    /// The last frame that somebody who answers holds.
+    /// The last frame that a reachable node stores.
     through: u64,
-    /// Who; null: nobody holds any of it.
+    /// The node that stores that frame. `None` if no node has any of the shard.
     node: Option<u32>,
     region: Option<String>,
 }
 
-/// What a node said of itself.
+/// A node's responses about its shards, topology and links.
 struct Said {
     shards: ListShardsResponse,
     topology: GetTopologyResponse,
-    /// None where it is not ready, as a survivor may be.
+    /// `None` if the node is not ready, which is likely for a survivor.
     lag: Option<GetLagResponse>,
 }
 
-/// Runs the command.
 pub async fn run(args: Restore) -> Outcome {
     let client = args.target.client(Vec::new(), args.timeout)?;
     let topology = client.admin().topology().await?;
-    // That some are silent is no news here: the plan says who, and no word of waiting for them is of use.
+    // Unreachable nodes are expected and listed in the plan, so use a client that prints no retry notices.
     let quiet = ClientOptions { retry_for: args.timeout, ..ClientOptions::default() };
     let asked = client.with_options(quiet)?;
     let said = ask(&asked, &topology, ANSWER_WITHIN.min(args.timeout / 3)).await;
@@ -138,7 +138,7 @@ pub async fn run(args: Restore) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// Asks each node what it holds, through the one that is reached: what they advertise may not lead to them from here.
+/// Queries every node through the connected node, because their advertised addresses may not be reachable from here.
 async fn ask(client: &Client, topology: &GetTopologyResponse, within: Duration) -> Vec<Said> {
     let asked = topology.nodes.iter().map(|node| async {
         let admin = client.admin().at([NodeId(node.id)]);
@@ -148,7 +148,7 @@ async fn ask(client: &Client, topology: &GetTopologyResponse, within: Duration) 
             Some((shards, topology))
         };
         let (shards, topology) = tokio::time::timeout(within, answers).await.ok()??;
-        // What it holds and who decides is known before it is ready; how far its links are, it does not say then.
+        // A node reports its shards and voters before it is ready, but not its link lag.
         let lag = tokio::time::timeout(within, admin.lag()).await.ok().and_then(Result::ok);
         Some(Said { shards, topology, lag })
     });
@@ -199,9 +199,12 @@ fn plan(topology: &GetTopologyResponse, region: &str, lost: &[u32], said: &[Said
     })
 }
 
-/// Who decides in the region: the catalog looks at one set, and refuses where more than half of it is left. So that is one of a
-/// survivor who knows of a majority, if there is one; else one that is lost: of those that decide on placement, or a shard's. Where
-/// nobody knows, all that the catalog has: the more, the more must be named as lost.
+/// Selects the voter set to send. The catalog checks a single set and rejects the restore if more than half of it
+/// survives.
+///
+/// If a survivor knows placement voters with a majority, the result is a shard's replica set that lost its majority, or
+/// else those voters. Otherwise it is a placement voter set that lost its majority. If no survivor knows any, it is all
+/// nodes of the region, so more of them must be declared lost.
 fn voters(row: &v1::Region, nodes: &[u32], lost: &[u32], said: &[Said]) -> Vec<u32> {
     let is_lost = |set: &[u32]| 2 * set.iter().filter(|node| !lost.contains(node)).count() <= set.len();
     let survivors = || said.iter().filter(|said| said.shards.region == row.name);
@@ -209,7 +212,8 @@ fn voters(row: &v1::Region, nodes: &[u32], lost: &[u32], said: &[Said]) -> Vec<u
         .map(|said| said.topology.deciders.iter().map(|set| &set.nodes[..]).collect::<Vec<_>>())
         .filter(|sets: &Vec<_>| !sets.is_empty())
         .collect();
-    // Both must agree where one set replaces another. Who was away while others came to decide knows old ones.
+    // During a membership change, both sets need a majority. A node that was down during a change knows only outdated
+    // sets.
     let decide = |sets: &&Vec<&[u32]>| !sets.iter().any(|set| is_lost(set));
     if let Some(sets) = known.iter().find(decide) {
         return lost_shard(row.id, &survivors, is_lost).unwrap_or_else(|| sets[0].to_vec());
@@ -218,13 +222,13 @@ fn voters(row: &v1::Region, nodes: &[u32], lost: &[u32], said: &[Said]) -> Vec<u
     lost_set.map_or_else(|| nodes.to_vec(), |set| set.to_vec())
 }
 
-/// A set of replicas without a majority, as it is known last.
+/// Returns a replica set that has lost its majority, using the newest known version of each set.
 fn lost_shard<'a, S: Iterator<Item = &'a Said>>(
     region: u32,
     survivors: &impl Fn() -> S,
     is_lost: impl Fn(&[u32]) -> bool,
 ) -> Option<Vec<u32>> {
-    // A copy of what another region writes is there again.
+    // Ignore mirrored shards, which can be fetched from their origin again.
     let is_own = |shard: &&v1::Shard| shard.origin.is_some_and(|origin| origin.region == region);
     let mut newest: BTreeMap<(u32, u32, u32), (u32, &[u32])> = BTreeMap::new();
     for shard in survivors()
@@ -240,7 +244,7 @@ fn lost_shard<'a, S: Iterator<Item = &'a Said>>(
     newest.into_values().map(|(_, members)| members).find(|members| is_lost(members)).map(<[u32]>::to_vec)
 }
 
-/// The longest that anyone holds of a shard. What is applied was committed, in every copy.
+/// Finds the longest replica of a shard. Applied frames are committed, on replicas and mirrors alike.
 fn recovered(topology: &GetTopologyResponse, row: &v1::Region, number: u32, said: &[Said]) -> Recovered {
     let is_it = |shard: &&v1::Shard| {
         let origin = shard.origin.unwrap_or_default();
@@ -261,7 +265,8 @@ fn recovered(topology: &GetTopologyResponse, row: &v1::Region, number: u32, said
     }
 }
 
-/// Of every incarnation that is over once this one of `region` is: how far anyone holds its shards, and what the founders lack of that.
+/// For every incarnation that has ended once `region` is restored, returns the furthest applied frame of each shard and
+/// how far each founder is behind.
 fn past(
     topology: &GetTopologyResponse,
     region: &v1::Region,
@@ -299,7 +304,8 @@ fn past(
     .collect()
 }
 
-/// What the region last told of and no other has: the least that any other region lacks, by what its links were last told.
+/// Estimates the events and bytes that the region reported but no other region stores, as the smallest last known
+/// backlog of any other region.
 fn missing(region: &str, said: &[Said]) -> Option<(u64, u64)> {
     let mut lacks: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     for said in said.iter().filter(|said| said.shards.region != region) {
@@ -311,7 +317,7 @@ fn missing(region: &str, said: &[Said]) -> Option<(u64, u64)> {
             *bytes += backlog.bytes;
         }
     }
-    // A survivor has it.
+    // Assume that a surviving node of the region has the data.
     let survives = said.iter().any(|said| said.shards.region == region);
     if survives { Some((0, 0)) } else { lacks.into_values().min() }
 }
@@ -356,7 +362,7 @@ fn row(shard: &str, recovered: &str, from: &str) -> String {
 }
 
 impl Recovered {
-    /// For people.
+    /// Formats the shard as a table row.
     fn line(&self, region: &str, names: &Names) -> String {
         let (recovered, from) = match (&self.node, &self.region) {
             (Some(node), Some(region)) => (
@@ -478,11 +484,11 @@ mod tests {
         let older = || knows(3, &[&[1, 2, 3]]);
         assert_eq!(voters(&[1, 2], &[older()]), [1, 2, 3]);
         assert_eq!(voters(&[1], &[older()]), [1, 2, 3], "the catalog refuses it");
-        // Node 4 joined, and does not vote yet, or has never been spoken to.
+        // Node 4 has joined, but does not vote yet or has never been contacted.
         assert_eq!(voters(&[1, 2], &[older(), knows(4, &[&[1, 2, 3]])]), [1, 2, 3]);
         assert_eq!(voters(&[1, 2], &[knows(4, &[]), older()]), [1, 2, 3]);
         assert_eq!(voters(&[1, 2], &[knows(4, &[])]), [1, 2, 3, 4], "nobody knows");
-        // Node 3 was away while 4 came to decide alone: the catalog refuses it.
+        // Node 3 was down while node 4 became the only voter, so the catalog rejects the restore.
         assert_eq!(voters(&[1, 2], &[older(), knows(4, &[&[4]])]), [4]);
         let joint = knows(3, &[&[2, 3, 4], &[1, 2, 3]]);
         assert_eq!(voters(&[1, 2], &[joint]), [1, 2, 3], "both would have to agree");

@@ -1,4 +1,4 @@
-//! Texts as a `.tar.gz`.
+//! Packs text files into a `.tar.gz` archive.
 
 use std::io;
 
@@ -9,10 +9,10 @@ use tar::{Builder, Header};
 
 use super::contents::File;
 
-/// Packs files into one folder. Only their owner can read them once they are unpacked.
+/// Packs `files` under the directory `dir`, with mode 0600.
 ///
 /// # Errors
-/// A name that is none within a folder.
+/// Fails if a name is not a valid relative path.
 pub fn pack(folder: &str, files: &[File], now: Timestamp) -> io::Result<Vec<u8>> {
     let mut archive = Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for File { name, text } in files {

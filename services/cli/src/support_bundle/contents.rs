@@ -1,4 +1,4 @@
-//! What is in a bundle. Pure: from what was gathered, the files.
+//! Builds the files of a support bundle from the collected facts.
 
 use std::fmt::Write as _;
 
@@ -13,19 +13,19 @@ use serde_json::{Value, json};
 
 use crate::{lag, node, shard, top};
 
-/// How wide pages for people are: that of a wide terminal.
+/// Width of the text pages, in columns.
 const WIDTH: usize = 160;
 
-/// A file of the bundle.
+/// A text file in the bundle.
 #[derive(Debug, PartialEq, Eq)]
 pub struct File {
-    /// Below the bundle's folder.
+    /// Path relative to the bundle's directory.
     pub name: String,
     pub text: String,
 }
 
 impl File {
-    /// A file, without colours, and without the secret of an API key that somebody may have written where none belongs.
+    /// Creates a file, removing colour codes and any API key secret that ended up in the text by mistake.
     pub fn new(name: impl Into<String>, text: impl AsRef<str>) -> Self {
         Self { name: name.into(), text: without_secrets(&strip_str(text.as_ref()).to_string()) }
     }
@@ -39,7 +39,7 @@ impl File {
     }
 }
 
-/// All files, the one that tells of the others first.
+/// Returns all files of the bundle, with the README first.
 pub fn files(facts: Facts, now: Timestamp, are_names_hidden: bool) -> Vec<File> {
     let names = &facts.names;
     let report = Report::new(&facts, &[]);
@@ -108,7 +108,7 @@ The bundle does not contain events, event keys or values, API keys or TLS privat
     )
 }
 
-/// What the page of the world shows, for programs.
+/// Returns the cluster overview as JSON.
 fn world(world: &GetWorldResponse) -> Value {
     let regions = world.regions.iter().map(|region| {
         let versions = region.nodes.iter().filter_map(|node| {
@@ -140,7 +140,7 @@ fn world(world: &GetWorldResponse) -> Value {
 fn log_text(log: &[LogLine]) -> String {
     let mut text = String::new();
     for LogLine { at_ms, level, target, message } in log {
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(text, "{} {level:>5} {target}: {message}", moment::text(*at_ms));
     }
     text

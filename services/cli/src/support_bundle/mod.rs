@@ -1,7 +1,7 @@
-//! `meridian support-bundle`: what a cluster says of itself, in a file for whoever is to help.
+//! Implements `meridian support-bundle`, which writes a diagnostics archive.
 //!
-//! Flows in: what `check` gathers too, and the nodes' last warnings and errors. Flows out: one file, whole or not at all. Must never hold
-//! what is in events, or what lets somebody in.
+//! The archive holds the data that `check` collects and the nodes' recent warnings and errors. It is written
+//! atomically, and must never contain event contents or credentials.
 
 mod archive;
 mod contents;
@@ -20,10 +20,10 @@ use tempfile::NamedTempFile;
 
 use self::stream_names::StreamNames;
 
-/// How many lines of its log a node is asked for; none keeps more.
+/// Number of log lines requested from each node. Nodes retain no more than this.
 const LOG_LINES: u32 = 512;
 
-/// `meridian support-bundle`.
+/// Arguments for `meridian support-bundle`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Output `.tar.gz` file, which must not exist yet. Defaults to meridian-support-TIME.tar.gz in the current
@@ -40,12 +40,11 @@ pub struct Args {
     target: Target,
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let now = SystemClock.now();
     let name = format!("meridian-support-{}", moment::text(now.0).replace([':', '-'], ""));
     let file = args.file.unwrap_or_else(|| format!("{name}.tar.gz").into());
-    // Better now than after all were asked.
+    // Fail before querying the nodes instead of afterwards.
     if file.exists() {
         return Err(is_there(&file));
     }
@@ -68,7 +67,7 @@ fn is_there(file: &Path) -> Failure {
     Failure::input(format!("{} already exists; remove it or choose another --file", file.display()))
 }
 
-/// Writes the bundle beside its name, for its user alone, and then gives it the name unless somebody else has taken it.
+/// Writes the bundle to a private temporary file, then renames it unless the destination exists. Returns its size.
 fn write(file: &Path, name: &str, files: &[contents::File], now: Timestamp) -> Result<u64, Failure> {
     let failed = |error: std::io::Error| Failure::input(format!("cannot write {}: {error}", file.display()));
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));

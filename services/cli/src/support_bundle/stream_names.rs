@@ -1,4 +1,4 @@
-//! Streams by their ids in place of their names. An id is never given twice, and says nothing to whoever does not know the cluster.
+//! Replaces stream names with IDs for `--hide-names`. An ID is never reused and means nothing outside its cluster.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,20 +11,20 @@ use meridian_sdk::{Reason, SdkError};
 use meridian_terminal::exit::Failure;
 use meridian_types::TenantName;
 
-/// In metrics, what stands before and after a stream's name.
+/// The text that precedes a stream's name in a metric's labels.
 const LABEL: &str = "stream=\"";
-/// All streams that have no metrics of their own.
+/// The label value shared by all streams that have no metrics of their own.
 const OTHERS: &str = "(others)";
 
-/// What streams are called, with their tenant and without.
+/// Maps stream names, with and without the tenant prefix, to stream IDs.
 #[derive(Default)]
 pub struct StreamNames(HashMap<String, u64>);
 
 impl StreamNames {
-    /// Learns the names of all streams that there are, and of those that were deleted, as far as these are told.
+    /// Fetches the names of all streams, including deleted ones that the caller can list.
     ///
     /// # Errors
-    /// Whoever asks may not see them all.
+    /// Fails if the caller cannot list all streams.
     pub async fn learn(target: &Target, timeout: Duration) -> Result<Self, Failure> {
         let tenants = target.any(timeout)?.admin().list_tenants().await?;
         let names = tenants.into_iter().filter_map(|tenant| TenantName::new(&tenant.name).ok());
@@ -32,7 +32,7 @@ impl StreamNames {
             let admin = target.in_tenant(tenant).any(timeout)?.admin();
             let mut streams = admin.list_streams().await?;
             let deletions = match admin.list_deletions().await {
-                // Who may only look is not told of them, and of the cluster's own tenant nobody is.
+                // Read-only callers cannot list deletions, and nobody can for the system tenant.
                 Err(SdkError::Refused(refused)) if refused.reason == Reason::PermissionDenied => Vec::new(),
                 deletions => deletions?,
             };
@@ -50,7 +50,7 @@ impl StreamNames {
         Self(names.flatten().collect())
     }
 
-    /// Takes the names out of what nodes have said.
+    /// Replaces the names in link faults, metrics and logs.
     pub fn hide(&self, facts: &mut Facts) {
         let links = facts.world.links.iter_mut().filter_map(|link| link.link.as_mut());
         links.for_each(|link| self.redact_link(link));
@@ -70,7 +70,7 @@ impl StreamNames {
         }
     }
 
-    /// Every label, known or not.
+    /// Replaces the value of every `stream` label, including unknown names.
     fn in_metrics(&self, text: &str) -> String {
         let mut parts = text.split(LABEL);
         let mut hidden = parts.next().unwrap_or_default().to_owned();
@@ -86,14 +86,14 @@ impl StreamNames {
         hidden
     }
 
-    /// Every word that is a stream's name.
+    /// Replaces every whole word that is a stream's name.
     fn in_text(&self, text: &str) -> String {
         let is_of_name = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
         let mut hidden = String::with_capacity(text.len());
         let mut rest = text;
         while !rest.is_empty() {
             let (word, behind) = rest.split_at(rest.find(|c| !is_of_name(c)).unwrap_or(rest.len()));
-            // A sentence may end behind it.
+            // The name may be followed by a full stop.
             let name = word.trim_end_matches('.');
             match self.0.get(word).map(|id| (id, word)).or_else(|| Some((self.0.get(name)?, name))) {
                 Some((id, name)) => hidden += &format!("stream-{id}{}", &word[name.len()..]),

@@ -1,28 +1,28 @@
-//! A line of text whose parts have colours, and which knows how wide it is without them.
+//! A line of coloured text segments whose width excludes colour codes.
 
 use meridian_terminal::colour::Tone;
 
-/// See the module.
+/// A line made of text segments, each with its own tone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Line(Vec<(Tone, String)>);
 
 impl Line {
-    /// A line in one tone.
+    /// Creates a line with a single tone.
     pub fn of(tone: Tone, text: impl Into<String>) -> Self {
         Self(vec![(tone, text.into())])
     }
 
-    /// A plain line.
+    /// Creates a line without colour.
     pub fn plain(text: impl Into<String>) -> Self {
         Self::of(Tone::Well, text)
     }
 
-    /// How many characters it has.
+    /// Returns the number of visible characters.
     pub fn width(&self) -> usize {
         self.0.iter().map(|(_, text)| text.chars().count()).sum()
     }
 
-    /// Adds what another one says, at a column, and at least a space apart.
+    /// Appends `other` at `column`, or one space after the existing text if that is longer.
     pub fn at(mut self, column: usize, other: Self) -> Self {
         let (width, is_first) = (self.width(), self.0.is_empty());
         let space = column.saturating_sub(width).max(usize::from(!is_first));
@@ -31,11 +31,11 @@ impl Line {
         self
     }
 
-    /// It as it is printed, no wider than so many characters.
+    /// Renders the line with colours, truncated to `width` characters.
     pub fn painted(&self, width: usize) -> String {
         let (mut left, mut text) = (width, String::new());
         for (at, (tone, part)) in self.0.iter().enumerate() {
-            // Spaces at the end are nobody's.
+            // Drop trailing spaces.
             let part = if at + 1 == self.0.len() { part.trim_end() } else { part };
             let shown: String = part.chars().take(left).collect();
             left -= shown.chars().count();

@@ -1,4 +1,4 @@
-//! `meridian top`: all regions on one screen, drawn anew each second.
+//! Implements `meridian top`, which shows all regions on one screen and refreshes every second.
 
 mod line;
 mod page;
@@ -23,14 +23,13 @@ use self::page::page;
 use self::screen::{Screen, width_of_stdout};
 use crate::overview::Overview;
 
-/// How often it is drawn.
 const EVERY: Duration = Duration::from_secs(1);
-/// After so long without an answer the page is called old.
+/// Time without a response after which the screen shows a staleness warning.
 const OLD: Duration = Duration::from_secs(3);
-/// The width of a page that nobody says the width of.
+/// Page width if stdout is not a terminal.
 const WIDTH: usize = 80;
 
-/// `meridian top`.
+/// Arguments for `meridian top`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Print one snapshot and exit. This is the default when stdout is not a terminal.
@@ -43,25 +42,24 @@ pub struct Args {
     target: Target,
 }
 
-/// The page in a width, for people.
+/// Renders the overview as text of the given width.
 pub fn shown(world: &GetWorldResponse, names: &Names, width: usize) -> Page {
     let mut shown = Page::default();
     page(world, names, width).iter().for_each(|line| shown.line(line.painted(usize::MAX)));
     shown
 }
 
-/// What was seen last.
+/// The most recently fetched overview.
 struct Seen {
     world: GetWorldResponse,
     at: Instant,
-    /// Why nothing newer is.
+    /// The error of the last failed refresh, or empty.
     trouble: String,
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let mut overview = Overview::new(&args.target, args.timeout, args.timeout)?;
-    // Before the screen is taken: what goes wrong here is told as ever.
+    // Fetch once before taking over the screen, so that errors are printed normally.
     let world = overview.by_one().await?;
     if args.once || !std::io::stdout().is_terminal() {
         let names = names(&args.target, &world)?;
@@ -93,7 +91,7 @@ pub async fn run(args: Args) -> Outcome {
     }
 }
 
-/// Asks each second, for ever.
+/// Fetches the overview every second and publishes it. Never returns.
 async fn keep_looking(mut overview: Overview, seen: watch::Sender<Seen>) {
     let mut looks = tokio::time::interval(EVERY);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -107,7 +105,7 @@ async fn keep_looking(mut overview: Overview, seen: watch::Sender<Seen>) {
     }
 }
 
-/// What the nodes are called.
+/// Returns the display names of the overview's nodes.
 fn names(target: &Target, world: &GetWorldResponse) -> Result<Names, Failure> {
     let nodes = world.regions.iter().flat_map(|region| &region.nodes).filter_map(|node| node.node.clone());
     target.names(&GetTopologyResponse { nodes: nodes.collect(), ..GetTopologyResponse::default() })

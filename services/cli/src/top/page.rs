@@ -1,4 +1,4 @@
-//! The page that shows a cluster: its regions and what would be lost with them, its nodes, and the links between regions. Pure.
+//! Lays out the `meridian top` page: regions with their data at risk, nodes, and the links between regions.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use meridian_terminal::{human, moment};
 use super::line::Line;
 use crate::node::state;
 
-/// What is older is said to be so.
+/// Age beyond which a link's status is marked as stale.
 const OLD_MS: u64 = 3_000;
-/// The column of the first cell of the matrix, and how wide a cell is at least.
+/// Column at which the first cell of the link matrix starts.
 const CELLS: usize = 12;
 const CELL: usize = 22;
 
-/// The lines of the page. They fit into `width`, which is 80 at least, unless names or messages are long.
+/// Returns the lines of the page. They fit into `width`, which must be at least 80, unless names or messages are long.
 pub fn page(world: &GetWorldResponse, names: &Names, width: usize) -> Vec<Line> {
     let mut lines = vec![head(world, names)];
     lines.extend([Line::default(), regions_head()]);
@@ -39,7 +39,7 @@ pub fn page(world: &GetWorldResponse, names: &Names, width: usize) -> Vec<Line> 
 
 fn head(world: &GetWorldResponse, names: &Names) -> Line {
     let name = world.environment.as_ref().map_or("Meridian", |environment| &environment.name);
-    // Older nodes do not say who puts the view together.
+    // Older nodes do not report which node assembled the overview.
     if world.node == 0 {
         return Line::plain(name);
     }
@@ -54,7 +54,7 @@ fn millis(ms: u64) -> String {
 fn rate(rate: Option<Rate>) -> String {
     let Some(rate) = rate else { return "?".to_owned() };
     let events = rate.events.round() as u64;
-    // An event in ten seconds is not none.
+    // Do not show a small non-zero rate as 0.
     let events = if events == 0 && rate.events > 0.0 { "<1".to_owned() } else { human::short(events) };
     if rate.events == 0.0 {
         "0/s".to_owned()
@@ -85,7 +85,8 @@ fn region(region: &WorldRegion) -> Vec<Line> {
     [Some(row), unknown, mark].into_iter().flatten().collect()
 }
 
-/// What would be lost with a region. One that is silent may have taken more since, and may be lost already.
+/// Formats a region's data at risk. It is unknown for an unreachable region, which may have accepted more events or be
+/// lost already.
 fn if_lost(region: &WorldRegion) -> Line {
     match region.at_risk {
         _ if !region.unreachable.is_empty() => Line::of(Tone::Unsettled, "unknown"),
@@ -94,7 +95,7 @@ fn if_lost(region: &WorldRegion) -> Line {
     }
 }
 
-/// What would be lost with a region.
+/// Formats the number, size and age of the events at risk.
 fn lost(at_risk: &AtRisk) -> Line {
     let AtRisk { events, bytes, oldest_ms, unknown_shards, age_unknown } = *at_risk;
     Line::of(
@@ -129,14 +130,14 @@ fn node(region: &WorldRegion, told: &WorldNode, now_ms: u64, names: &Names) -> L
     let used = 100 - disk_free_bytes.saturating_mul(100) / disk_bytes.max(1);
     let tone = if used >= 90 { Tone::Bad } else { Tone::Well };
     let disk = Line::of(tone, format!("{used}% of {}", human::bytes(disk_bytes)));
-    // What is urgent stands first: a narrow terminal cuts the rest off.
+    // Urgent columns come first, because a narrow terminal cuts off the rest.
     line.at(38, Line::plain(full_in_ms.map_or_else(|| "-".to_owned(), millis)))
         .at(47, disk)
         .at(64, Line::plain(&usage.version))
         .at(72, Line::plain(runs_for))
 }
 
-/// How a link is, in words.
+/// Returns a link's state as a coloured label.
 fn word(link: &WorldLink) -> Line {
     let (tone, word) = match link.state() {
         State::Live => (Tone::Well, "live"),
@@ -151,7 +152,7 @@ fn word(link: &WorldLink) -> Line {
     Line::of(tone, word)
 }
 
-/// How many events are missing, and how old the oldest is.
+/// Formats the number of missing events and the age of the oldest.
 fn missing(link: &WorldLink) -> (String, String) {
     let Some(told) = &link.link else { return ("?".to_owned(), "?".to_owned()) };
     let backlog = told.backlog.unwrap_or_default();
@@ -165,7 +166,7 @@ fn missing(link: &WorldLink) -> (String, String) {
     }
 }
 
-/// A row for each region that events come from, a column for each that they go to.
+/// Lays out the links with one row per origin and one column per destination.
 fn matrix(world: &GetWorldResponse, cell: usize) -> Vec<Line> {
     let column = |at: usize| CELLS + at * cell;
     let head = world.regions.iter().enumerate().fold(Line::plain("FROM"), |line, (at, region)| {
@@ -208,7 +209,7 @@ fn in_cell(link: &WorldLink) -> Vec<Line> {
     lines
 }
 
-/// A line for each link, where a matrix would be too wide.
+/// Lays out one line per link, for when the matrix would be too wide.
 fn list(world: &GetWorldResponse) -> Vec<Line> {
     let columns = [(22, "STATE"), (35, "BEHIND"), (43, "OLDEST"), (51, "RATE"), (71, "ETA")];
     let head =

@@ -1,4 +1,4 @@
-//! A terminal that is drawn over, and is as it was once this is dropped.
+//! Full-screen terminal output that restores the terminal on drop.
 
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 
@@ -11,23 +11,23 @@ use tokio::sync::watch;
 
 use super::line::Line;
 
-/// A second screen without a cursor, and back.
+/// Switches to the alternate screen and hides the cursor.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 const TOP_LEFT: &str = "\x1b[H";
 const CLEAR_LINE: &str = "\x1b[K";
 const CLEAR_BELOW: &str = "\x1b[J";
-/// Where a terminal does not say.
+/// Width and height used if the terminal does not report its size.
 const SIZE: (usize, usize) = (80, 24);
 
-/// See the module.
+/// Owns the terminal's alternate screen and keyboard mode.
 pub struct Screen {
-    /// How the keyboard was; none: there is none.
+    /// The original terminal settings. `None` if stdin is not a terminal.
     keyboard: Option<Termios>,
     quit: watch::Receiver<bool>,
 }
 
-/// How many columns the terminal has that stdout is.
+/// Returns the terminal width, or `None` if stdout is not a terminal.
 pub fn width_of_stdout() -> Option<usize> {
     size().map(|(width, _)| width)
 }
@@ -39,18 +39,19 @@ fn size() -> Option<(usize, usize)> {
 }
 
 impl Screen {
-    /// Takes the terminal. Keys are heard as they are pressed, and not shown.
+    /// Takes over the terminal. Key presses are read immediately and not echoed.
     pub fn open() -> Result<Self, Failure> {
         let (pressed, quit) = watch::channel(false);
         let keyboard = if io::stdin().is_terminal() { tcgetattr(io::stdin()).ok() } else { None };
         let screen = Self { keyboard, quit };
         if let Some(mut keyboard) = screen.keyboard.clone() {
-            // Ctrl-C stays a signal. Ctrl-Z would leave the terminal as it is now.
+            // Ctrl-C still sends a signal. Ctrl-Z is disabled, because suspending would leave the terminal in this
+            // mode.
             keyboard.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
             keyboard.special_codes[SpecialCodeIndex::VSUSP] = 0;
             let failed = |error: io::Error| Failure::input(format!("cannot configure the terminal: {error}"));
             tcsetattr(io::stdin(), OptionalActions::Now, &keyboard).map_err(|error| failed(error.into()))?;
-            // It ends with the process: nothing wakes it from its read.
+            // The read cannot be interrupted, so this thread ends with the process.
             std::thread::spawn(move || {
                 let mut keys = io::stdin().lock().bytes().map_while(Result::ok);
                 if keys.any(|key| b"qQ".contains(&key)) {
@@ -62,12 +63,12 @@ impl Screen {
         Ok(screen)
     }
 
-    /// How many columns it has now.
+    /// Returns the current terminal width.
     pub fn width(&self) -> usize {
         size().unwrap_or(SIZE).0
     }
 
-    /// Shows a page, as much of it as there is room for.
+    /// Draws as many lines as fit on the screen.
     pub fn draw(&self, lines: &[Line]) -> Result<(), Failure> {
         let (width, height) = size().unwrap_or(SIZE);
         let mut text = TOP_LEFT.to_owned();
@@ -88,10 +89,10 @@ impl Screen {
         io::stdout().flush().map_err(output::failed)
     }
 
-    /// Waits until somebody presses q.
+    /// Waits until the user presses `q`.
     pub async fn until_quit(&mut self) {
         if self.quit.wait_for(|quit| *quit).await.is_err() {
-            // There is no keyboard.
+            // Without a keyboard, wait forever.
             std::future::pending().await
         }
     }
@@ -99,7 +100,7 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // A terminal that is gone needs nothing.
+        // Ignore errors, since the terminal may be gone.
         let _ = output::text(LEAVE);
         if let Some(keyboard) = &self.keyboard {
             let _ = tcsetattr(io::stdin(), OptionalActions::Now, keyboard);

@@ -1,5 +1,5 @@
-//! The binary's client commands against a fake region: what is printed where, and how it exits.
-// Long because each test is one command as somebody types it, and all share the server below.
+//! Runs the binary's client commands against a fake region, and checks their output and exit codes.
+// Long because each test runs one command as a user would type it, and all tests share the helpers below.
 
 mod contexts;
 mod groups;
@@ -28,7 +28,7 @@ fn command(args: &[&str]) -> Command {
     for variable in ["MERIDIAN_CLUSTER", "MERIDIAN_ENDPOINT", "MERIDIAN_CONTEXT"] {
         command.env_remove(variable);
     }
-    // Nobody's contexts.
+    // Ignore the current user's saved contexts.
     command.env("XDG_CONFIG_HOME", env!("CARGO_TARGET_TMPDIR"));
     command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
@@ -38,7 +38,7 @@ fn run(args: &[&str]) -> Output {
     command(args).output().unwrap()
 }
 
-/// Runs against a server.
+/// Runs a command with `--endpoint` set to `server`.
 fn at(server: &FakeServer, args: &[&str]) -> Output {
     let endpoint = server.endpoint();
     run(&[args, &["--endpoint", endpoint.as_str()]].concat())
@@ -86,7 +86,7 @@ fn wait_until(what: &str, so: impl Fn() -> bool) {
     }
 }
 
-/// A command under way; killed if the test fails before its end.
+/// A running command that is killed if the test fails before it exits.
 struct Running(Option<Child>);
 
 impl Running {
@@ -103,7 +103,7 @@ impl Running {
     }
 
     fn signal(&mut self, name: &str) {
-        // The shell's own: not every machine has a program of that name.
+        // Use the shell's built-in `kill`, because not every machine has the program.
         let kill = ["-c", "kill -\"$0\" \"$1\"", name, &self.child().id().to_string()];
         assert!(Command::new("sh").args(kill).status().unwrap().success());
     }
@@ -131,7 +131,7 @@ fn whoever_waits_for_events_ends_when_nobody_reads_on() {
     let endpoint = server.endpoint();
     let mut consuming = Running::start(command(&["consume", "s", "--endpoint", endpoint.as_str()]));
     let mut first = String::new();
-    // As `head -1` does it.
+    // Read one line and close the pipe, like `head -1`.
     BufReader::new(consuming.child().stdout.take().unwrap()).read_line(&mut first).unwrap();
     assert_eq!(first, "{}\n");
     assert_eq!(code(&consuming.end()), 0);
@@ -230,7 +230,7 @@ fn after_a_broken_line_one_goes_on_without_doubles() {
     assert_eq!(out(&at(&server, &["consume", "s", "--until-caught-up"])), "1\n2\n3\n4\n5\n4\n5\n");
 }
 
-/// What makes an event, without where it is.
+/// Parses event rows and removes their position fields.
 fn events(rows: &str) -> Vec<Value> {
     let event = |row: &str| {
         let mut row: Value = serde_json::from_str(row).unwrap();
@@ -271,7 +271,7 @@ fn a_time_and_headers_come_with_an_event_and_reading_from_a_time_gives_nothing_o
     let folder = TempDir::new().unwrap();
     let rows: Vec<String> =
         (0..24).map(|hour| format!("{{\"at\":\"2026-03-02T{hour:02}:00:00Z\"}}")).collect();
-    // In no order of time, and in one batch.
+    // Publish the events out of time order, in a single batch.
     let shuffled: Vec<&str> = (0..24).map(|n| rows[n * 7 % 24].as_str()).collect();
     let path = file(&folder, "hours.json", format!("[{}]", shuffled.join(",")));
     let args = ["publish", "s", "--file", text(&path), "--time-field", "at", "--header", "by=hand"];
@@ -339,7 +339,7 @@ fn time_without_progress_is_an_exit_code() {
     let folder = TempDir::new().unwrap();
     let path = file(&folder, "f.ndjson", "1\n2\n");
     server.faults(Faults { mute: true, ..Faults::default() });
-    // Long enough for a slow machine to connect and send in.
+    // The timeout leaves a slow machine enough time to connect and send.
     let output = at(&server, &["publish", "s", "--file", text(&path), "--timeout", "5s"]);
     assert_eq!(code(&output), 4, "{}", err(&output));
     assert!(err(&output).contains("no acknowledgement for "), "{}", err(&output));
@@ -367,7 +367,7 @@ fn a_command_that_reaches_nobody_says_so_at_once_and_tries_on() {
     for part in [endpoint.as_str(), "Connection refused", "60.0 s"] {
         assert!(said.contains(part), "no {part:?} in {said}");
     }
-    // It was only being restarted.
+    // The node comes back, as after a restart.
     server.restart();
     let output = running.end();
     assert_eq!((code(&output), &json(&output)[0]["name"]), (0, &"s".into()), "{}", err(&output));
@@ -413,7 +413,7 @@ fn the_servers_no_and_bad_usage_are_told_apart() {
         assert!(err(&output).contains("STREAM_NOT_FOUND"), "{args:?}: {}", err(&output));
         assert!(out(&output).is_empty(), "{args:?}");
     }
-    // One letter is missing.
+    // A mistyped name gets a suggestion.
     assert_eq!(code(&at(&server, &["stream", "create", "flights"])), 0);
     for command in [&["stream", "get"][..], &["stream", "delete"], &["consume"], &["verify"]] {
         let output = at(&server, &[command, &["flihgts"]].concat());
@@ -520,7 +520,7 @@ fn a_service_that_is_stopped_leaves_its_cursor() {
     }
     consuming.signal("TERM");
     let output = consuming.end();
-    // As if it had not been caught.
+    // The process dies from SIGTERM as if it had not caught the signal.
     assert_eq!(output.status.signal(), Some(15), "{}", err(&output));
     assert_eq!(code(&at(&server, &["publish", "s", "--file", text(&path)])), 0);
     let rest = ["consume", "s", "--until-caught-up", "--from", err(&output).trim()].map(str::to_owned);
@@ -581,13 +581,13 @@ fn streams_are_made_shown_changed_and_deleted() {
     let all = json(&at(&server, &["stream", "list", "--json"]));
     let names: Vec<&str> = all.as_array().unwrap().iter().map(|row| row["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["s", "t"]);
-    // Without a terminal nobody is asked.
+    // Without a terminal, there is no confirmation prompt.
     assert_eq!(code(&at(&server, &["stream", "delete", "t"])), 0);
     assert_eq!(code(&at(&server, &["stream", "get", "t"])), 3);
     assert_eq!(code(&at(&server, &["stream", "delete", "s", "--yes"])), 0);
 }
 
-/// The fake region has had its events for an hour.
+/// The fake region reports its events as one hour old.
 #[test]
 fn what_goes_of_a_stream_is_said_before_it_goes() {
     let server = FakeServer::start(23, 1);
@@ -631,7 +631,7 @@ fn what_goes_of_a_stream_is_said_before_it_goes() {
     assert_eq!((&lane["first"], &lane["last"], &lane["going"]), (&3.into(), &Value::Null, &0.into()));
 }
 
-/// A cluster.json of these regions.
+/// Writes a `cluster.json` for these regions.
 fn cluster(folder: &TempDir, regions: &[(&str, &FakeServer)]) -> PathBuf {
     let regions: Vec<Value> = regions
         .iter()
@@ -666,7 +666,7 @@ fn verify_says_no_with_its_exit_code_and_why() {
     assert_eq!(code(&output), 1);
     assert!(out(&output).contains("region eu is behind by"), "{}", out(&output));
 
-    // The same batches, as a mirror would bring them.
+    // Copy the same batches to eu, as mirroring would.
     for ((partition, origin), batches) in us.bus.snapshot("s").unwrap().1 {
         for batch in batches {
             eu.mirror(origin.region.0, partition.0, batch.batch);
@@ -690,7 +690,7 @@ fn verify_says_no_with_its_exit_code_and_why() {
     assert_eq!(code(&output), 1);
     assert!(out(&output).contains("region eu differs from us at offset 0"), "{}", out(&output));
 
-    // Whoever is dead is waited for all of that time.
+    // Use a short timeout, because a dead region is waited for until it expires.
     let verify_after_deaths = |options: &[&str]| verify_within("5s", options);
     eu.kill();
     let output = verify_after_deaths(&["--json"]);
@@ -712,7 +712,7 @@ fn a_cluster_of_several_regions_wants_to_know_which() {
     let wrong = run(&["consume", "s", "--cluster", text(&cluster), "--region", "mars"]);
     assert_eq!(code(&wrong), 2);
     assert!(err(&wrong).contains("us, eu"), "{}", err(&wrong));
-    // The catalog is the same everywhere.
+    // Catalog commands need no region, because the catalog is the same everywhere.
     assert_eq!(code(&run(&["stream", "list", "--cluster", text(&cluster)])), 0);
     let lag = run(&["lag", "--json", "--cluster", text(&cluster)]);
     assert_eq!(code(&lag), 0, "{}", err(&lag));
@@ -725,7 +725,7 @@ fn a_cluster_of_several_regions_wants_to_know_which() {
 fn nodes_and_shards_are_listed_and_moved() {
     let nodes = FakeServer::region(40, 1, 2);
     nodes[0].control.lock().placement.lead(|shard| (shard > 0).then_some(1 + u32::from(shard) % 2));
-    // The first of a list need not run.
+    // The first endpoint in the list may be down.
     let endpoints = format!("127.0.0.1:9,{}", nodes[1].endpoint());
     let run = |args: &[&str]| run(&[args, &["--endpoint", endpoints.as_str()]].concat());
 

@@ -1,4 +1,4 @@
-//! `meridian disk` on the data folder of a real node: while it runs, once it has ended, and with damage in it.
+//! Tests `meridian disk` on a real node's data directory: while the node runs, after it stops, and with damaged files.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
@@ -14,7 +14,7 @@ fn meridian(args: &[&str]) -> Output {
     Command::new(MERIDIAN).args(args).stdin(Stdio::null()).output().unwrap()
 }
 
-/// Runs a command that ends with this code; what it printed, and what it said beside.
+/// Runs a command and asserts its exit code. Returns its stdout and stderr.
 fn ends(code: i32, args: &[&str]) -> (String, String) {
     let output = meridian(args);
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
@@ -27,7 +27,7 @@ fn json(args: &[&str], code: i32) -> Value {
     serde_json::from_str(&ends(code, args).0).unwrap()
 }
 
-/// A world of one node, in one process.
+/// Starts a single-node cluster in one process.
 fn world(folder: &str) -> Child {
     let args = ["dev", "--regions", "us", "--data", folder, "--until-stdin-ends"];
     let mut dev = Command::new(MERIDIAN)
@@ -42,7 +42,7 @@ fn world(folder: &str) -> Child {
     dev
 }
 
-/// All that a look may not change: names, bytes, and when files and folders were changed last.
+/// Records what an inspection must not change: the names, contents and modification times of files and directories.
 fn as_it_is(path: &Path, found: &mut BTreeMap<PathBuf, (Vec<u8>, [i64; 4])>) {
     let state = path.symlink_metadata().unwrap();
     let times = [state.mtime(), state.mtime_nsec(), state.ctime(), state.ctime_nsec()];
@@ -64,7 +64,7 @@ fn a_disk_is_looked_at_and_left_as_it_is() {
         .unwrap();
     ends(0, &["publish", "orders", "--file", &events, "--cluster", &cluster]);
 
-    // Beside its node, whatever that writes.
+    // Check the disk while the node is writing to it.
     ends(0, &["stream", "create", "noise", "--partitions", "8", "--cluster", &cluster]);
     std::fs::write(at("noise"), "{\"key\":\"a\",\"value\":\"some bytes\"}\n".repeat(50_000)).unwrap();
     let mut publishing = Command::new(MERIDIAN);
@@ -134,7 +134,7 @@ fn a_disk_is_looked_at_and_left_as_it_is() {
     let said = ends(2, &["disk", "inspect", "--data", &node, "--file", "99"]).1;
     assert!(said.contains("has no file 99; its files are: 1"), "{said}");
 
-    // Parts that are gone are named, and no start is said to go on without them.
+    // A missing part is named, and the output must not claim that the node can start.
     for (part, why) in [
         ("volume", "the `volume` directory is missing"),
         ("volume/volume.meta", "volume.meta is missing"),
@@ -151,7 +151,7 @@ fn a_disk_is_looked_at_and_left_as_it_is() {
     }
     ends(0, &["disk", "check", "--data", &node]);
 
-    // A bit in the payload of a frame that is applied.
+    // Flip a bit in the payload of an applied frame.
     let change = |file: &str, at: u64, change: &dyn Fn(u8) -> u8| {
         let file = std::fs::File::options().read(true).write(true).open(Path::new(&node).join(file)).unwrap();
         let mut byte = [0];
@@ -169,7 +169,7 @@ fn a_disk_is_looked_at_and_left_as_it_is() {
     );
     assert!(page.contains(&format!("shard {shard} has missing or damaged frames: {seq}\n")), "{page}");
 
-    // The catalog's anchor, without which its node refuses to start; then the volume's identity.
+    // Damage the catalog's anchor, without which the node cannot start, and then the volume's identity.
     change("catalog/anchor", 30, &|byte| !byte);
     let report = json(&["disk", "check", "--data", &node, "--json"], 1);
     assert_eq!(report["starts"], false, "{report}");

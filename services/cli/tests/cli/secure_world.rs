@@ -1,4 +1,5 @@
-//! A secure world as people use it: every command works by its `cluster.json` alone, and whoever comes without is told what is missing.
+//! End-to-end tests on a secure development cluster. Every command works with `cluster.json` alone, and missing
+//! credentials produce a clear error.
 
 mod backup;
 mod billing;
@@ -18,10 +19,10 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 const READY_WITHIN: Duration = Duration::from_secs(120);
-/// What somebody must see to is told within so long.
+/// The time within which an error that needs user action must be reported.
 const AT_ONCE: Duration = Duration::from_secs(2);
 
-/// A user with a home of their own.
+/// A user with a private home directory.
 struct User(TempDir);
 
 impl User {
@@ -40,14 +41,14 @@ impl User {
         self.command(line).output().unwrap()
     }
 
-    /// What a command prints that must succeed.
+    /// Runs a command that must succeed and returns its stdout.
     fn does(&self, line: &str) -> String {
         let output = self.run(line);
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// What a command says that must be refused.
+    /// Runs a command that must fail and returns its stderr.
     fn is_refused(&self, line: &str) -> String {
         let output = self.run(line);
         let said = String::from_utf8(output.stderr).unwrap();
@@ -63,7 +64,7 @@ impl User {
     }
 }
 
-/// `meridian dev`, ended when dropped.
+/// A running `meridian dev`, killed when dropped.
 struct World(Child);
 
 impl World {
@@ -108,7 +109,7 @@ fn the_cluster_file_alone_opens_a_secure_world() {
     let folder: PathBuf = user.0.path().join("data");
     let cluster = folder.join("cluster.json");
     let at = |line: &str| format!("{line} --cluster {}", cluster.display());
-    // It was plain once.
+    // Start without TLS or authentication first.
     let world = World::start(&user, &folder, "");
     user.does(&at("stream create orders --partitions 2"));
     world.end();
@@ -126,7 +127,7 @@ fn the_cluster_file_alone_opens_a_secure_world() {
         assert!(!user.does(&at(line)).is_empty(), "{line}");
     }
 
-    // Whoever lacks something hears at once what.
+    // Missing TLS settings or credentials are reported immediately.
     let endpoint = endpoint(&cluster);
     let plain = endpoint.replace("https", "http");
     let ca = format!("--tls-ca {}", folder.join("pki/ca.crt").display());
@@ -142,7 +143,7 @@ fn the_cluster_file_alone_opens_a_secure_world() {
         assert!(begun.elapsed() < AT_ONCE, "{line}: after {:?}", begun.elapsed());
     }
 
-    // A program with a certificate, and a context for it.
+    // An application with a client certificate, and a context for it.
     user.does(&at("service-account create billing"));
     user.does(&at("grant create service:billing publisher orders"));
     let mistyped = user.is_refused(&at("grant create service:biling publisher orders"));
@@ -157,7 +158,7 @@ fn the_cluster_file_alone_opens_a_secure_world() {
     let left_out = user.is_refused(&format!("stream list --endpoint {endpoint} {ca}"));
     assert!(left_out.contains("UNAUTHENTICATED") && left_out.contains("--context billing"), "{left_out}");
 
-    // Who was granted something in one tenant alone need not say which.
+    // A principal with grants in only one tenant need not name it.
     user.does(&at("tenant create shop"));
     user.does(&at("service-account create keeper"));
     user.does(&at("grant create service:keeper developer shop/*"));
@@ -166,7 +167,7 @@ fn the_cluster_file_alone_opens_a_secure_world() {
     assert!(made.contains("tenant shop"), "{made}");
     assert!(user.does(&at("stream list")).contains("orders"), "whoever has several means `default`");
 
-    // The next start finds it secure, without being told, and elsewhere.
+    // After a restart in another directory, the cluster is still secure without `--secure`.
     world.end();
     let moved = user.0.path().join("moved");
     std::fs::rename(&folder, &moved).unwrap();
@@ -177,7 +178,7 @@ fn the_cluster_file_alone_opens_a_secure_world() {
     world.end();
 }
 
-/// All files of a bundle, by name.
+/// Returns the name and contents of each file in a support bundle.
 fn unpacked(user: &User, bundle: &str) -> Vec<(String, String)> {
     let into = user.0.path().join(bundle).with_extension("d");
     std::fs::create_dir(&into).unwrap();
@@ -204,7 +205,7 @@ fn unpacked(user: &User, bundle: &str) -> Vec<(String, String)> {
     files
 }
 
-/// What nobody is to learn from a bundle: what is in events, API keys, and the keys of certificates.
+/// Returns the strings that must not appear in a bundle: event contents, API keys and private keys.
 fn secrets(folder: &Path) -> Vec<String> {
     let (mut folders, mut secrets) =
         (vec![folder.to_owned()], vec!["ada-7f3a".to_owned(), "blue-91bc".to_owned()]);
@@ -214,7 +215,7 @@ fn secrets(folder: &Path) -> Vec<String> {
                 folders.push(entry);
             } else if entry.extension().is_some_and(|kind| kind == "key") {
                 let text = std::fs::read_to_string(&entry).unwrap();
-                // Of an API key what follows its id; of others a line from within.
+                // For an API key, take the part after its id. For a PEM key, take a line of its body.
                 let secret = match text.trim().rsplit_once('_') {
                     Some((_, secret)) => secret,
                     None => text.lines().nth(1).unwrap(),

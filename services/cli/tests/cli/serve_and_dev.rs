@@ -1,5 +1,4 @@
-//! The binary's server commands as an operator meets them: what is refused, with which code and which words, and that
-//! no process is left behind.
+//! Tests the server commands: their error messages and exit codes, and that they leave no process behind.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -13,7 +12,7 @@ fn meridian(args: &[&str]) -> Output {
     Command::new(MERIDIAN).args(args).stdin(Stdio::null()).output().unwrap()
 }
 
-/// Runs a command that must be refused; gives what it said.
+/// Runs a command that must be rejected and returns its stderr.
 fn refused(args: &[&str]) -> String {
     let output = meridian(args);
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -29,7 +28,7 @@ fn until(what: &str, mut so: impl FnMut() -> bool) {
     }
 }
 
-/// A world of one region, each node a process; ended when dropped.
+/// A single-region cluster with one process per node, killed when dropped.
 struct Dev {
     process: Child,
     folder: PathBuf,
@@ -43,7 +42,7 @@ impl Dev {
         let process = Command::new(MERIDIAN)
             .args(args)
             .args(more)
-            // Its stdin ends when this process does, whatever ended it.
+            // Stdin closes when the test process exits for any reason.
             .arg("--until-stdin-ends")
             .stdin(Stdio::piped())
             .stdout(log.try_clone().unwrap())
@@ -51,7 +50,7 @@ impl Dev {
             .spawn()
             .unwrap();
         let mut dev = Self { process, folder: folder.to_owned() };
-        // The file alone could be an earlier run's.
+        // Check the output too, because `cluster.json` could be left from an earlier run.
         until("the world is ready", || {
             assert_eq!(dev.process.try_wait().unwrap(), None, "dev ended: {}", dev.said());
             dev.said().contains("cluster: ") && folder.join("cluster.json").exists()
@@ -69,7 +68,7 @@ impl Dev {
         std::fs::read_to_string(self.folder.with_extension("out")).unwrap()
     }
 
-    /// Tells dev to end, and waits for it.
+    /// Sends SIGTERM to `meridian dev` and waits for it to exit.
     fn end(&mut self) {
         signal("TERM", self.process.id());
         assert!(self.process.wait().unwrap().success(), "{}", self.said());
@@ -78,19 +77,19 @@ impl Dev {
 
 impl Drop for Dev {
     fn drop(&mut self) {
-        // The node sees its stdin end.
+        // The node exits when its stdin closes.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
 fn signal(name: &str, pid: u32) {
-    // The shell's own: not every machine has a program of that name.
+    // Use the shell builtin, because not every machine has a `kill` binary.
     let kill = ["-c", "kill -\"$0\" \"$1\"", name, &pid.to_string()];
     assert!(Command::new("sh").args(kill).status().unwrap().success());
 }
 
-/// Whether a process runs; one that has ended and was not waited for does not.
+/// Whether a process is running. A zombie does not count.
 fn runs(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(") ").next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with('Z'))
@@ -154,7 +153,7 @@ fn a_killed_node_is_started_again_by_hand_and_by_respawn() {
     assert_eq!(dev.process.try_wait().unwrap(), None, "dev outlives its nodes");
     let config = folder.join("us-1/node.toml");
     let mut by_hand = Command::new(MERIDIAN)
-        // Its stdin ends when this test does, also by a failure.
+        // Stdin closes when this test ends, even by a failure.
         .args(["serve", "--config", config.to_str().unwrap(), "--until-stdin-ends"])
         .stdin(Stdio::piped())
         .stderr(Stdio::null())
@@ -163,7 +162,7 @@ fn a_killed_node_is_started_again_by_hand_and_by_respawn() {
     let cluster = folder.join("cluster.json");
     let list = ["stream", "list", "--timeout", "30s", "--cluster", cluster.to_str().unwrap()];
     assert!(meridian(&list).status.success(), "same ports, same data");
-    // Ends what it started itself, and nothing else.
+    // `meridian dev` stops only the nodes that it started.
     dev.end();
     assert_eq!(by_hand.try_wait().unwrap(), None);
     signal("TERM", by_hand.id());

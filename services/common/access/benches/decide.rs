@@ -1,4 +1,4 @@
-//! How long a decision takes with 10,000 accounts and 100,000 grants: `cargo bench -p meridian-access`.
+//! Measures the time of an access decision with 10,000 accounts and 100,000 grants: `cargo bench -p meridian-access`.
 
 use std::hint::black_box;
 use std::time::Instant;
@@ -21,12 +21,12 @@ fn time(what: &str, grants: &Grants, principals: &[PrincipalName], resources: &[
     let begun = Instant::now();
     let mut allowed = 0;
     for round in 0..ROUNDS {
-        // Far from the one before, so that each finds its rows where they lie.
+        // A large stride keeps consecutive lookups from hitting the same cached entries.
         let at = round * 7919;
         let (who, on) = (&principals[at % principals.len()], &resources[at % resources.len()]);
         allowed += usize::from(black_box(grants.decide(who, Permission::Publish, on)).is_ok());
     }
-    let each = begun.elapsed() / u32::try_from(ROUNDS).expect("a small number");
+    let each = begun.elapsed() / u32::try_from(ROUNDS).expect("ROUNDS fits in u32");
     println!("{what}: {each:?} a decision, {allowed} of {ROUNDS} allowed");
 }
 

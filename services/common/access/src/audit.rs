@@ -1,69 +1,69 @@
-//! An event of the audit stream: who did what, on what, from where, when, and what it came to.
+//! The events of the audit stream, each recording a call's principal, target, source address, time and outcome.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The stream of the tenant `system` that holds them.
+/// Name of the stream in the tenant `system` that holds audit events.
 pub const AUDIT_STREAM: &str = "audit";
 
-/// The other stream of that tenant: all that bills are computed from.
+/// Name of the stream in the tenant `system` from which invoices are computed.
 pub const USAGE_STREAM: &str = "usage";
 
-/// How far a call was. Each event says all that is known by then, so that it can be read alone.
+/// The stage that a call had reached. Each event includes everything known at that stage, so it can be read alone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AuditStage {
-    /// A change that is let in, and will be made next.
+    /// A change has been authorized and is about to be applied.
     #[default]
     Requested,
-    /// The same once it has ended, well or not.
+    /// A change has finished, successfully or not.
     Completed,
-    /// A call that was not let in.
+    /// A call was denied access.
     Refused,
 }
 
-/// An event, as JSON. Fields are added and never change. What is not known, or does not apply, is left out.
+/// An audit event, stored as JSON. Fields may be added but never change. Unknown or inapplicable fields are omitted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AuditEvent {
-    /// Names the call. Both events of a change have it, and so has an event that is there twice.
+    /// Identifies the call. Both events of a change share it, as do duplicates of an event.
     pub id: String,
-    /// How far the call was.
+    /// The stage that the call had reached.
     pub stage: AuditStage,
-    /// When, by the clock of the node, in milliseconds since 1970.
+    /// The node's time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// Who calls.
+    /// The principal that made the call.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub principal: Option<String>,
-    /// The id of the API key that was shown.
+    /// The id of the API key that the caller presented.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api_key: Option<String>,
-    /// The address that the connection comes from, with its port.
+    /// The connection's remote address and port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// The node that took the call.
+    /// The node that received the call.
     pub node: u32,
-    /// Its region.
+    /// The region of the node that received the call.
     pub region: String,
-    /// `StreamService.CreateStream`, as docs/reference/permissions.md lists them.
+    /// The call's name as listed in docs/reference/permissions.md, such as `StreamService.CreateStream`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub call: Option<String>,
-    /// What the call is about: `default/orders`, `node 3`, `service:billing`.
+    /// The call's target, such as `default/orders`, `node 3` or `service:billing`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on: Option<String>,
-    /// What else it asks for.
+    /// Further parameters of the request.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub details: Value,
-    /// `OK`, `UNCHANGED` where it was so before, or the reason of the error.
+    /// `OK`, `UNCHANGED` if the call had no effect, or the error's reason code.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outcome: Option<String>,
     /// The error's message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
-    /// What the caller knows the call by: the metadata `x-request-id` of its answer.
+    /// The `x-request-id` metadata of the response, by which the caller can identify the call.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// How many refusals of the same kind this one stands for.
+    /// Number of similar denials that this event represents.
     #[serde(skip_serializing_if = "is_one")]
     pub count: u64,
 }
@@ -100,7 +100,7 @@ mod tests {
 
     use super::*;
 
-    /// Programs read these: a field that is gone or changed breaks them.
+    /// Applications parse these events, so removing or changing a field breaks them.
     #[test]
     fn an_event_is_json_with_these_fields() {
         let text = |text: &str| Some(text.to_owned());

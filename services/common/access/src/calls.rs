@@ -2,65 +2,64 @@
 
 use crate::Permission;
 
-/// What a permission is needed on.
+/// The resource on which an RPC's permission is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// The whole cluster.
     Cluster,
     /// The tenant that the request names.
     Tenant,
-    /// The stream that the request names, whether it is there or not.
+    /// The stream that the request names, whether or not it exists.
     Stream,
-    /// The consumer group that the request names, whether it is there or not.
+    /// The consumer group that the request names, whether or not it exists.
     Group,
-    /// What the grant is for that the request names.
+    /// The resource of the grant that the request names.
     Grant,
-    /// Each row of the answer: what the caller may not see is left out.
+    /// Each row of the response. Rows that the caller may not see are omitted.
     Rows,
-    /// The cluster; but an organisation's owners need no permission for what is of that one.
+    /// The cluster, except that an organisation's owners need no permission for that organisation's data.
     Owned,
-    /// The same, nor does who may view a tenant for what is of that one.
+    /// Like `Owned`, and a principal that may view a tenant also needs no permission for that tenant's data.
     Used,
 }
 
-/// What a call needs.
+/// The access that an RPC requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Needs {
-    /// A caller with a name, and no more: clients find their nodes so.
+    /// Any authenticated principal may call. Clients use such calls to discover nodes.
     Name,
-    /// A permission.
+    /// The caller needs this permission on this scope.
     Permission(Permission, Scope),
 }
 
-/// A call.
+/// An RPC and its access rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// As HTTP/2 has it.
+    /// The RPC's HTTP/2 path.
     pub path: &'static str,
-    /// What it needs.
     pub needs: Needs,
-    /// Whether it changes something that is not an event: such calls are recorded in the audit stream, each of them.
+    /// Whether the RPC changes anything other than events. Every such call is recorded in the audit stream.
     pub is_change: bool,
 }
 
 impl Call {
-    /// The call of a path; none: it is not in the table.
+    /// Looks up an RPC by its path. Returns `None` if it is not in the table.
     pub fn of(path: &str) -> Option<&'static Self> {
         CALLS.iter().find(|call| call.path == path)
     }
 
-    /// Without its service: `CreateStream`.
+    /// Returns the method name without its service, such as `CreateStream`.
     pub fn method(&self) -> &'static str {
         self.path.rsplit_once('/').map_or("", |(_, method)| method)
     }
 
-    /// As people write it: `StreamService.CreateStream`.
+    /// Returns the display name, such as `StreamService.CreateStream`.
     pub fn name(&self) -> String {
         self.path.trim_start_matches("/meridian.v1.").replace('/', ".")
     }
 }
 
-/// What a call needs; none: it is not in the table, and nobody may make it.
+/// Returns an RPC's requirement. `None` means that it is not in the table and must be denied.
 pub fn needs_of(path: &str) -> Option<Needs> {
     Call::of(path).map(|call| call.needs)
 }
@@ -105,7 +104,7 @@ mod tests {
         assert!(gone.is_empty(), "nobody serves these: {gone:?}");
     }
 
-    /// Whoever adds a call says whether it is a change. What a member of a group says again and again is as much reading as a subscription is.
+    /// Forces each new RPC to be classified. A group member's recurring calls count as reads, like a subscription.
     #[test]
     fn what_does_not_only_ask_publish_or_read_is_recorded() {
         const ASKS: [&str; 14] = [
@@ -126,8 +125,8 @@ mod tests {
         ];
         for call in CALLS {
             let name = call.name();
-            let method = name.split_once('.').expect("a service and its method").1;
-            // Of leases, which are no settings.
+            let method = name.split_once('.').expect("the name has the form Service.Method").1;
+            // `Settle` changes only leases, not settings.
             let asks = method == "Settle" || ASKS.iter().any(|verb| method.starts_with(verb));
             assert_eq!(
                 call.is_change, !asks,

@@ -1,4 +1,4 @@
-//! Who may do what: the grants, in an index that answers in a few steps however many there are.
+//! Grants and access decisions. The index answers in a few steps regardless of the number of grants.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,27 +10,24 @@ use crate::name_tree::NameTree;
 use crate::permission::{Permission, Role, Roles};
 use crate::{PrincipalName, Resource, USAGE_STREAM};
 
-/// A role for a principal on something.
+/// Gives a principal a role on a resource.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Grant {
-    /// For whom.
     pub principal: PrincipalName,
-    /// On what.
     pub resource: Resource,
-    /// Which.
     pub role: Role,
 }
 
-/// A role that has no meaning on what the grant is for.
+/// Error for a role that does not apply to the grant's resource.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Misplaced {
-    /// On a single consumer group.
+    /// The role cannot be granted on a single consumer group.
     #[error(
         "{0} cannot be granted on a consumer group; grant consumer or viewer on {1}, or grant {0} on the \
          group's stream"
     )]
     OnGroup(Role, Resource),
-    /// Billing on less than all.
+    /// The billing role was granted on something other than the cluster.
     #[error(
         "billing can be granted only on `cluster`. To let a principal see the invoices of one \
          organisation, make the principal an owner of that organisation"
@@ -39,10 +36,10 @@ pub enum Misplaced {
 }
 
 impl Grant {
-    /// Refuses a role that is not for what the grant is on.
+    /// Checks that the role applies to the resource.
     ///
     /// # Errors
-    /// [`Misplaced`] says which ones are.
+    /// [`GrantScopeError`] if it does not.
     pub fn check(&self) -> Result<(), Misplaced> {
         if self.role == Role::Billing && self.resource != Resource::Cluster {
             return Err(Misplaced::Billing);
@@ -54,7 +51,7 @@ impl Grant {
     }
 }
 
-/// Whether something can be allowed on a single consumer group.
+/// Whether a permission can be granted on a single consumer group.
 const fn is_for_groups(permission: Permission) -> bool {
     matches!(permission, Permission::View | Permission::Consume)
 }
@@ -65,7 +62,7 @@ impl fmt::Display for Grant {
     }
 }
 
-/// Text that is no grant.
+/// Error for text that is not a valid grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid grant: expected PRINCIPAL ROLE RESOURCE, such as `service:billing publisher default/orders`"
@@ -90,20 +87,20 @@ impl FromStr for Grant {
     }
 }
 
-/// Who lacks what, where, and the least that would help.
+/// Error for a principal that lacks a permission. Its message suggests the smallest sufficient grant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{principal} does not have permission {permission} on {resource}; {}", self.remedy())]
 pub struct Denied {
-    /// Who.
+    /// The principal that was denied.
     pub principal: PrincipalName,
-    /// What is missing.
+    /// The missing permission.
     pub permission: Permission,
-    /// Where.
+    /// The resource on which the permission is missing.
     pub resource: Resource,
 }
 
 impl Denied {
-    /// What is to be granted, at the least; none: nobody may do this.
+    /// Returns the smallest sufficient role, or `None` if the action cannot be granted.
     pub fn smallest_role(&self) -> Option<Role> {
         needed(self.permission, &self.resource).map(Role::smallest_with)
     }
@@ -122,41 +119,41 @@ impl Denied {
     }
 }
 
-/// The permission that it takes to do something there; none: nobody may.
+/// Returns the permission that an action actually requires on `resource`, or `None` if it is forbidden to everyone.
 fn needed(permission: Permission, resource: &Resource) -> Option<Permission> {
     let is_system = resource.tenant().is_some_and(TenantName::is_system);
     if is_system { permission.in_system() } else { Some(permission) }
 }
 
-/// Whether it is the stream of usage, or a group of it.
+/// Whether the resource is the stream `system/usage` or one of its groups.
 fn is_usage(resource: &Resource) -> bool {
     matches!(resource, Resource::Stream(tenant, stream) | Resource::Group(tenant, stream, _)
         if tenant.is_system() && stream.as_str() == USAGE_STREAM)
 }
 
-/// All grants. Cheap to clone, however many: versions share what did not change.
+/// An index of all grants. Cloning is cheap, because versions share unchanged parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grants(NameTree<OfPrincipal>);
 
-/// What a principal was granted, by the paths of resources: a path begins with those of all that the resource is part of.
+/// One principal's roles, by resource path. A resource's path starts with the paths of all resources that contain it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct OfPrincipal(NameTree<OnPath>);
 
-/// What is granted on a path.
+/// The roles granted at one path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct OnPath {
-    /// On the one stream or group that has it.
+    /// Roles on the stream or group with exactly this path.
     exact: Roles,
-    /// On all whose paths begin with it.
+    /// Roles on all resources whose path starts with this one.
     within: Roles,
 }
 
-/// The longest path of a stream: two names and what stands between them.
+/// Maximum length of a stream's path: two names and a separator.
 const STREAM_PATH_BYTES: usize = 2 * NAME_BYTES + 1;
-/// The same with the name of a group behind it.
+/// Maximum length of a group's path: a stream's path, a separator and the group's name.
 const GROUP_PATH_BYTES: usize = STREAM_PATH_BYTES + 1 + NAME_BYTES;
 
-/// Shows a resource's path: none for the cluster, `TENANT/`, `TENANT/NAME` or `TENANT/NAME@GROUP`.
+/// Calls `f` with a resource's path: `TENANT/`, `TENANT/NAME`, `TENANT/NAME@GROUP`, or empty for the cluster.
 fn with_path<T>(resource: &Resource, see: impl FnOnce(&[u8]) -> T) -> T {
     match resource {
         Resource::Cluster => see(b""),
@@ -172,7 +169,7 @@ fn with_path_of<T>(tenant: &TenantName, name: &str, see: impl FnOnce(&[u8]) -> T
     with_joined::<STREAM_PATH_BYTES, T>(&[tenant.as_str(), "/", name], see)
 }
 
-/// Without a group's name, the path that those of all groups of the stream begin with.
+/// Calls `f` with a group's path. An empty `group` gives the prefix of all groups of the stream.
 fn with_group_path<T>(
     tenant: &TenantName,
     stream: &StreamName,
@@ -182,7 +179,7 @@ fn with_group_path<T>(
     with_joined::<GROUP_PATH_BYTES, T>(&[tenant.as_str(), "/", stream.as_str(), "@", group], see)
 }
 
-/// Takes no memory for it.
+/// Calls `f` with the concatenated parts, without allocating.
 fn with_joined<const BYTES: usize, T>(parts: &[&str], see: impl FnOnce(&[u8]) -> T) -> T {
     let (mut path, mut length) = ([0; BYTES], 0);
     for part in parts {
@@ -192,18 +189,18 @@ fn with_joined<const BYTES: usize, T>(parts: &[&str], see: impl FnOnce(&[u8]) ->
     see(&path[..length])
 }
 
-/// Whether a grant on it is for what has its very path, and not for all whose paths begin with it.
+/// Whether a grant on the resource matches only its exact path, rather than a path prefix.
 const fn is_exact(resource: &Resource) -> bool {
     matches!(resource, Resource::Stream(..) | Resource::Group(..))
 }
 
 impl Grants {
-    /// Adds a grant. False: it was there.
+    /// Adds a grant. Returns `false` if it already existed.
     pub fn insert(&mut self, grant: &Grant) -> bool {
         self.change(grant, |roles| roles.with(grant.role))
     }
 
-    /// Takes a grant away. False: there was none.
+    /// Removes a grant. Returns `false` if it did not exist.
     pub fn remove(&mut self, grant: &Grant) -> bool {
         self.change(grant, |roles| roles.without(grant.role))
     }
@@ -223,7 +220,7 @@ impl Grants {
         true
     }
 
-    /// The roles that are granted on exactly this.
+    /// Returns the roles granted directly on `resource`.
     fn on(&self, principal: &PrincipalName, resource: &Resource) -> Roles {
         let own = self.0.get(principal.as_str().as_bytes());
         let on = own.and_then(|own| with_path(resource, |path| own.0.get(path).copied()));
@@ -231,17 +228,17 @@ impl Grants {
         if is_exact(resource) { on.exact } else { on.within }
     }
 
-    /// Whether there is this grant.
+    /// Whether this exact grant exists.
     pub fn contains(&self, grant: &Grant) -> bool {
         self.on(&grant.principal, &grant.resource).has(grant.role)
     }
 
-    /// Takes away all that a principal was granted.
+    /// Removes all grants of a principal.
     pub fn remove_principal(&mut self, principal: &PrincipalName) {
         self.0.change(principal.as_str().as_bytes(), |own| *own = OfPrincipal::default());
     }
 
-    /// Takes away all that was granted within a tenant: another one of its name begins without.
+    /// Removes all grants within a tenant, so that a new tenant of the same name starts without any.
     pub fn remove_tenant(&mut self, tenant: &TenantName) {
         let gone: Vec<Grant> =
             self.iter_after(None).filter(|grant| grant.resource.tenant() == Some(tenant)).collect();
@@ -250,10 +247,10 @@ impl Grants {
         }
     }
 
-    /// Whether a principal may do something. What nobody has granted is denied.
+    /// Checks whether a principal has a permission on a resource. Anything not granted is denied.
     ///
     /// # Errors
-    /// [`Denied`] says what is missing.
+    /// [`AccessDenied`] names the missing permission.
     pub fn decide(
         &self,
         principal: &PrincipalName,
@@ -277,7 +274,7 @@ impl Grants {
         let permission = needed.unwrap_or(permission);
         let resource = match resource {
             _ if permission == Permission::ManageBilling => Resource::Cluster,
-            // A grant on the group alone would not do.
+            // A grant on the group alone would not be sufficient.
             Resource::Group(tenant, stream, _) if !is_for_groups(permission) => {
                 Resource::Stream(tenant.clone(), stream.clone())
             }
@@ -286,7 +283,7 @@ impl Grants {
         Err(Denied { principal: principal.clone(), permission, resource })
     }
 
-    /// Whether a principal may do something on anything at all of a tenant.
+    /// Whether a principal has any role on any resource in a tenant.
     pub fn has_any_in(&self, principal: &PrincipalName, tenant: &TenantName) -> bool {
         let own = self.0.get(principal.as_str().as_bytes());
         let within = |own: &OfPrincipal| with_path_of(tenant, "", |path| own.0.has_any(path));
@@ -307,19 +304,20 @@ impl Grants {
         })
     }
 
-    /// The tenants that a principal was granted something in; none: on the whole cluster, and so in all of them.
+    /// Returns the tenants in which a principal has a grant, or `None` if it has a cluster-wide grant, which covers all
+    /// tenants.
     pub fn tenants_of(&self, principal: &PrincipalName) -> Option<Vec<TenantName>> {
         let Some(own) = self.0.get(principal.as_str().as_bytes()) else { return Some(Vec::new()) };
         let is_everywhere = !own.roles_over(&Resource::Cluster).is_empty();
         (!is_everywhere).then(|| own.0.heads().into_iter().filter_map(|name| name.parse().ok()).collect())
     }
 
-    /// What a principal was granted, in order.
+    /// Returns a principal's grants in sorted order.
     pub fn of(&self, principal: &PrincipalName) -> Vec<Grant> {
         self.0.get(principal.as_str().as_bytes()).map(|own| own.grants(principal)).unwrap_or_default()
     }
 
-    /// In order, those behind `after` where it is given.
+    /// Iterates over the grants in sorted order, starting after `after` if given.
     pub fn iter_after<'a>(&'a self, after: Option<&'a Grant>) -> impl Iterator<Item = Grant> + 'a {
         let principals =
             self.0.entries().into_iter().filter_map(|(name, own)| Some((name.parse().ok()?, own)));
@@ -332,7 +330,7 @@ impl Grants {
 }
 
 impl OfPrincipal {
-    /// All roles that count on something: those on itself, and on what it is part of.
+    /// Returns the roles granted on a resource and on all resources that contain it.
     fn roles_over(&self, resource: &Resource) -> Roles {
         let is_exact = is_exact(resource);
         let mut roles = Roles::default();
@@ -351,7 +349,8 @@ impl OfPrincipal {
         roles
     }
 
-    /// Whether something is allowed on a stream to who was granted one of its groups: who acts as a group reads the stream.
+    /// Whether a grant on one of a stream's groups allows `permission` on the stream. A group's members must be able to
+    /// read their stream.
     fn has_by_a_group(&self, permission: Permission, resource: &Resource) -> bool {
         let Resource::Stream(tenant, stream) = resource else { return false };
         let allows = |on: &OnPath| on.exact.allow(permission);
@@ -603,7 +602,7 @@ mod tests {
         assert_eq!(all, Grants::default());
     }
 
-    /// Against the plain way to look: every grant is held against the name.
+    /// Compares the index with a linear scan of all grants.
     #[test]
     fn nested_prefixes_are_all_found() {
         let mut seed = 7_u64;

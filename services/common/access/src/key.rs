@@ -1,4 +1,5 @@
-//! API keys: `mk_<id>_<secret>`. The secret is 256 random bits, so a plain hash of it is as good as the key is unknown.
+//! API keys, written as `mk_<id>_<secret>`. The secret is 256 random bits, so a plain hash is enough to store it
+//! safely.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +9,7 @@ use meridian_types::Timestamp;
 
 use crate::{PrincipalName, Salt, Verifiers};
 
-/// Names a key, in lists and logs too.
+/// Identifies an API key. It is not secret, and appears in listings and logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(pub u64);
 
@@ -98,7 +99,7 @@ impl FromStr for ApiKey {
     }
 }
 
-/// A text in which API keys lack their secrets: somebody may have written one where none belongs.
+/// Removes the secrets of any API keys in `text`, in case a user put one in the wrong field.
 pub fn without_secrets(text: &str) -> String {
     const MARK: &str = "mk_";
     let mut shown = String::with_capacity(text.len());
@@ -110,7 +111,7 @@ pub fn without_secrets(text: &str) -> String {
         let Some((id, secret)) = behind.split_once('_').filter(|(id, _)| is_hex(id, 16)) else { continue };
         shown.push_str(id);
         shown.push_str("_…");
-        // It may be cut off, or have one digit too many.
+        // The secret may be truncated or have an extra digit.
         rest = secret.trim_start_matches(|digit: char| digit.is_ascii_hexdigit());
     }
     shown + rest
@@ -120,50 +121,48 @@ pub fn without_secrets(text: &str) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyHash(pub [u8; 32]);
 
-/// What is kept of a key.
+/// The stored record of an API key, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredKey {
-    /// Its id.
     pub id: KeyId,
-    /// Whom it speaks for.
+    /// The principal that the key authenticates.
     pub principal: PrincipalName,
-    /// What its secret must hash to.
+    /// The hash of the key's secret.
     pub hash: KeyHash,
-    /// By what it is known as a password for SCRAM; none: it was made before all nodes knew that.
+    /// Verifiers for using the key as a SCRAM password. `None` if the key was created before all nodes supported SCRAM.
     pub scram: Option<Box<Verifiers>>,
-    /// When it was made.
     pub created_at: Timestamp,
-    /// From then on it is refused; none: it does not expire.
+    /// The time from which the key is rejected, or `None` if it does not expire.
     pub expires_at: Option<Timestamp>,
-    /// When it was last seen, to the hour; none: never.
+    /// The time of last use, to the hour, or `None` if the key was never used.
     pub last_used: Option<Timestamp>,
 }
 
-/// Why a key is refused. A wrong secret and an unknown id look alike to who tries.
+/// The reason why an API key was rejected. A caller cannot tell a wrong secret from an unknown id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyRefused {
-    /// Nobody has it.
+    /// No key has this id and secret.
     #[error(
         "API key {0} is not recognised: it was revoked, or belongs to another cluster; request a new key"
     )]
     Unknown(KeyId),
-    /// Its time is over.
+    /// The key has expired.
     #[error("API key {0} has expired; request a new key")]
     Expired(KeyId),
 }
 
 impl StoredKey {
-    /// Whether its time is not over.
+    /// Whether the key has not expired at `now`.
     pub fn is_valid_at(&self, now: Timestamp) -> bool {
         self.expires_at.is_none_or(|end| now < end)
     }
 
-    /// Whom a key speaks for.
+    /// Verifies `key` and returns its principal.
     ///
     /// # Errors
-    /// [`KeyRefused`]: its secret is another, or its time is over.
+    /// [`KeyAuthError`] if the secret is wrong or the key has expired.
     pub fn check(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyRefused> {
-        // Compared as blake3's hashes, which take the same time whatever they are.
+        // Compare as `blake3::Hash`, whose equality check runs in constant time.
         let is_same = Hash::from_bytes(self.hash.0) == Hash::from_bytes(key.hash().0);
         if !is_same || self.id != key.id {
             return Err(KeyRefused::Unknown(key.id));

@@ -1,7 +1,7 @@
-//! Who a caller is, and what it may do.
+//! Authentication and authorization: principals, API keys, grants and access decisions.
 //!
-//! Flows in: names of principals, API keys, grants, and what somebody wants to do. Flows out: yes, or a refusal that says what is
-//! missing. Must never do I/O, read a clock or draw a random number: a time and the bytes of a key are passed in.
+//! A denial names the missing permission. This crate does no I/O, reads no clock and generates no random numbers:
+//! callers pass in the time and key material.
 
 mod audit;
 mod calls;

@@ -1,12 +1,12 @@
-//! Names of those who call.
+//! Names of principals: users, service accounts and nodes.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// The longest name, in bytes, with its kind.
+/// Maximum length of a name, including its kind prefix.
 const BYTES: usize = 255;
 
-/// A name that nobody can have.
+/// Error for an invalid principal name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid principal {0:?}: expected user:NAME@example.com, service:NAME or node:ID, with at most \
@@ -14,12 +14,12 @@ const BYTES: usize = 255;
 )]
 pub struct PrincipalError(String);
 
-/// What a principal is.
+/// The kind of a principal, given by the prefix of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A person.
     User,
-    /// A program, with a service account in the catalog.
+    /// An application with a service account in the catalog.
     Service,
     /// A node of the cluster.
     Node,
@@ -27,15 +27,15 @@ pub enum Kind {
 
 const KINDS: [(&str, Kind); 3] = [("user:", Kind::User), ("service:", Kind::Service), ("node:", Kind::Node)];
 
-/// Who calls: `user:ada@example.com`, `service:billing`, `node:3`.
+/// A validated principal name, such as `user:ada@example.com`, `service:billing` or `node:3`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PrincipalName(String);
 
 impl PrincipalName {
-    /// Checks a name.
+    /// Validates a name.
     ///
     /// # Errors
-    /// [`PrincipalError`] says how names are written.
+    /// [`PrincipalError`], whose message describes the valid forms.
     pub fn new(name: impl Into<String>) -> Result<Self, PrincipalError> {
         let name = name.into();
         let split = KINDS.iter().find_map(|(prefix, kind)| Some((*kind, name.strip_prefix(prefix)?)));
@@ -47,12 +47,11 @@ impl PrincipalName {
         if is_good && name.len() <= BYTES { Ok(Self(name)) } else { Err(PrincipalError(name)) }
     }
 
-    /// The name, with its kind.
+    /// Returns the name, including its kind prefix.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// What it is.
     pub fn kind(&self) -> Kind {
         let of = KINDS.iter().find(|(prefix, _)| self.0.starts_with(prefix));
         of.map_or(Kind::User, |(_, kind)| *kind)

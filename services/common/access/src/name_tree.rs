@@ -1,20 +1,20 @@
-//! A value for each of many names, in a tree of their common beginnings: all that a name begins with lies on one way down, which takes
-//! a few steps and no memory. Cheap to clone: versions share what did not change.
+//! A radix tree keyed by names. It finds all prefixes of a name in one descent, without allocating. Cloning is cheap,
+//! because versions share unchanged nodes.
 
 use std::sync::Arc;
 
-/// The values of names. One that is the default is as good as absent, so that equal contents have equal trees.
+/// Maps names to values. A default value counts as absent, so that equal contents give equal trees.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NameTree<V> {
-    /// Of the name that leads here.
+    /// The value of the name that leads to this node.
     value: V,
-    /// By their first bytes, which differ.
+    /// Children, sorted by the first byte of their label, which is unique.
     branches: Vec<Branch<V>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Branch<V> {
-    /// Of the label: most are no longer, and need no look at it.
+    /// The label's first byte. Most labels have only one, so the label itself need not be read.
     first: u8,
     label: Box<[u8]>,
     below: Arc<NameTree<V>>,
@@ -26,19 +26,20 @@ impl<V> Branch<V> {
         Self { first: label[0], label, below }
     }
 
-    /// What follows the label in a name that begins with `first`.
+    /// Strips the label from a name that starts with `first_byte`.
     fn strip<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
         if self.label.len() == 1 { Some(&name[1..]) } else { name.strip_prefix(&*self.label) }
     }
 }
 
 impl<V> NameTree<V> {
-    /// The value of a name, which may be the default.
+    /// Returns the value of a name, which may be the default.
     pub fn get(&self, name: &[u8]) -> Option<&V> {
         self.below(name).and_then(|(here, rest)| rest.is_empty().then_some(&here.value))
     }
 
-    /// Where all names are that begin so, and what is left of the beginning: what their next label begins with, too.
+    /// Returns the node that contains all names with this prefix, and the unmatched rest of the prefix, with which
+    /// their next label starts.
     fn below<'a>(&self, beginning: &'a [u8]) -> Option<(&Self, &'a [u8])> {
         let (mut here, mut rest) = (self, beginning);
         while let Some(first) = rest.first() {
@@ -51,13 +52,13 @@ impl<V> NameTree<V> {
         Some((here, rest))
     }
 
-    /// Whether a name has a value that begins so.
+    /// Whether any name with this prefix has a value.
     pub fn has_any(&self, beginning: &[u8]) -> bool {
-        // Nothing is left of names that have none.
+        // Names without a value leave no nodes behind.
         self.below(beginning).is_some()
     }
 
-    /// Whether the value of any name that begins so passes a test.
+    /// Whether the value of any name with this prefix satisfies `predicate`.
     pub fn any(&self, beginning: &[u8], test: &impl Fn(&V) -> bool) -> bool {
         let Some((here, rest)) = self.below(beginning) else { return false };
         match rest.first() {
@@ -70,7 +71,7 @@ impl<V> NameTree<V> {
         test(&self.value) || self.branches.iter().any(|branch| branch.below.any_value(test))
     }
 
-    /// What names have before the first `/`, each once.
+    /// Returns the distinct parts of the names before the first `/`.
     pub fn heads(&self) -> Vec<String> {
         let mut heads = Vec::new();
         self.collect_heads(&mut Vec::new(), &mut heads);
@@ -94,7 +95,7 @@ impl<V> NameTree<V> {
         }
     }
 
-    /// Gives the value of each name that `name` begins with, and whether it is that of `name` itself.
+    /// Calls `visitor` with the value of each prefix of `name`, and whether that prefix is the whole name.
     pub fn visit(&self, name: &[u8], mut see: impl FnMut(&V, bool)) {
         let (mut here, mut rest) = (self, name);
         loop {
@@ -106,7 +107,7 @@ impl<V> NameTree<V> {
         }
     }
 
-    /// Where the branch is that begins so, or would be.
+    /// Returns the index of the branch that starts with this byte, or the index at which to insert it.
     fn branch(&self, first: u8) -> Result<usize, usize> {
         self.branches.binary_search_by_key(&first, |branch| branch.first)
     }
@@ -126,7 +127,7 @@ impl<V: Clone + Default + PartialEq> NameTree<V> {
         let branch = &mut self.branches[at];
         let common = branch.label.iter().zip(name).take_while(|(one, other)| one == other).count();
         if common < branch.label.len() {
-            // What both begin with becomes a step of its own.
+            // Split the branch at the end of the common prefix.
             let (upper, lower) = branch.label.split_at(common);
             let lower = Branch::new(lower, branch.below.clone());
             *branch = Branch::new(upper, Arc::new(Self { value: V::default(), branches: vec![lower] }));
@@ -145,7 +146,7 @@ impl<V: Clone + Default + PartialEq> NameTree<V> {
         }
     }
 
-    /// All names that have a value, in order.
+    /// Returns all names that have a value, in sorted order.
     pub fn entries(&self) -> Vec<(String, &V)> {
         let mut entries = Vec::new();
         self.collect(&mut Vec::new(), &mut entries);
@@ -171,7 +172,7 @@ mod tests {
 
     use super::*;
 
-    /// Against a plain map: every name is held against the one that is looked for.
+    /// Compares the tree with a linear scan of a plain map.
     #[test]
     fn finds_all_that_a_name_begins_with_and_leaves_no_trace() {
         let mut seed = 7_u64;

@@ -1,9 +1,9 @@
-//! What can be allowed, and the roles that allow it.
+//! Permissions, and the roles that bundle them.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// A word that names no permission, or no role.
+/// Error for an unknown permission or role name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown {what} {word:?}; expected one of: {all}")]
 pub struct Unknown {
@@ -94,7 +94,7 @@ words! {
 }
 
 impl Role {
-    /// What it allows.
+    /// Returns the permissions that the role includes.
     pub const fn permissions(self) -> &'static [Permission] {
         use Permission::{Audit, Consume, ManageBilling, ManageStreams, Operate, Publish, View};
         match self {
@@ -109,12 +109,12 @@ impl Role {
         }
     }
 
-    /// Whether it allows this.
+    /// Whether the role includes `permission`.
     pub fn allows(self, permission: Permission) -> bool {
         self.permissions().contains(&permission)
     }
 
-    /// The role that allows this and as little else as possible.
+    /// Returns the role with the fewest permissions that includes `permission`.
     pub fn smallest_with(permission: Permission) -> Self {
         let with = Self::ALL.iter().filter(|role| role.allows(permission));
         with.min_by_key(|role| role.permissions().len()).copied().unwrap_or(Self::Owner)
@@ -122,7 +122,8 @@ impl Role {
 }
 
 impl Permission {
-    /// What it takes in the cluster's own tenant, whose streams the cluster alone writes and changes; none: nobody may.
+    /// Returns the permission that this action requires in the tenant `system`, or `None` if it is forbidden there.
+    /// Only the cluster writes to and changes system streams.
     pub(crate) const fn in_system(self) -> Option<Self> {
         match self {
             Self::Consume => Some(Self::Audit),
@@ -132,7 +133,7 @@ impl Permission {
     }
 }
 
-/// Some roles.
+/// A set of roles, stored as a bit mask.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Roles(u8);
 

@@ -1,40 +1,41 @@
-//! What is allowed is allowed on something.
+//! The resources on which roles are granted.
 
 use std::fmt;
 use std::str::FromStr;
 
 use meridian_types::{NameError, StreamName, TenantName};
 
-/// What a grant is for: `cluster`, `default/*`, `default/orders`, `default/orders.*`, `default/orders@billing`.
+/// The target of a grant, such as `cluster`, `default/*`, `default/orders`, `default/orders.*` or
+/// `default/orders@billing`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Resource {
-    /// Everything.
+    /// The whole cluster, including all tenants.
     Cluster,
     /// A tenant with all its streams.
     Tenant(TenantName),
-    /// A stream, whether it is there or not.
+    /// A stream, whether or not it exists.
     Stream(TenantName, StreamName),
-    /// All streams whose names begin so.
+    /// All streams whose names start with this prefix.
     Prefix(TenantName, StreamName),
-    /// A consumer group of a stream, whether they are there or not. It is named as streams are.
+    /// A consumer group of a stream, whether or not they exist. Group names follow the rules for stream names.
     Group(TenantName, StreamName, StreamName),
 }
 
-/// Text that names no resource.
+/// Error for text that is not a valid resource.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResourceError {
-    /// It is written otherwise.
+    /// The text has none of the accepted forms.
     #[error(
         "invalid resource {0:?}: expected cluster, TENANT/*, TENANT/STREAM, TENANT/PREFIX* or TENANT/STREAM@GROUP"
     )]
     Form(String),
-    /// A name in it is none.
+    /// A tenant, stream or group name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
 }
 
 impl Resource {
-    /// The tenant that it is of; none: all of them are.
+    /// Returns the resource's tenant, or `None` for the cluster.
     pub fn tenant(&self) -> Option<&TenantName> {
         match self {
             Self::Cluster => None,
@@ -45,7 +46,7 @@ impl Resource {
         }
     }
 
-    /// Whether it is a consumer group. Earlier builds cannot read that.
+    /// Whether the resource is a consumer group, which earlier builds cannot parse.
     pub const fn is_group(&self) -> bool {
         matches!(self, Self::Group(..))
     }
@@ -72,7 +73,7 @@ impl FromStr for Resource {
         }
         let (tenant, streams) = text.split_once('/').ok_or_else(|| ResourceError::Form(text.to_owned()))?;
         let tenant = TenantName::new(tenant)?;
-        // No name has an `@`.
+        // Names cannot contain `@`.
         if let Some((stream, group)) = streams.split_once('@') {
             return Ok(Self::Group(tenant, StreamName::new(stream)?, StreamName::new(group)?));
         }

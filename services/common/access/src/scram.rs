@@ -1,5 +1,8 @@
-//! SCRAM (RFC 5802, 7677) with an API key as the password: a client proves that it has the key, without showing it. What is kept for that is made
-//! with the key, for the key is not kept. Must never tell one who has no key whether an account is there.
+//! SCRAM (RFC 5802, 7677) with an API key as the password, so that a client proves that it has the key without sending
+//! it.
+//!
+//! Verifiers are computed when the key is created, because the key is not stored. The exchange must never reveal to a
+//! caller without a key whether an account exists.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -8,10 +11,11 @@ use aws_lc_rs::{constant_time, digest, hmac, pbkdf2};
 
 use crate::PrincipalName;
 
-/// How often a password is hashed: the least that clients take. A key is 256 random bits, so more would gain nothing. Kept verifiers depend on it.
+/// The PBKDF2 iteration count, the minimum that clients accept. A key is 256 random bits, so more would gain nothing.
+/// Stored verifiers depend on it.
 pub const SCRAM_ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).unwrap();
 
-/// Which of the mechanisms.
+/// The hash function of a SCRAM mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScramHash {
     /// SCRAM-SHA-256.
@@ -40,7 +44,7 @@ impl ScramHash {
         digest::digest(self.digest(), bytes).as_ref().to_vec()
     }
 
-    /// The RFC's ClientKey and ServerKey.
+    /// Derives the RFC's ClientKey and ServerKey.
     fn keys(self, password: &str, salt: Salt) -> (Vec<u8>, Vec<u8>) {
         let algorithm = match self {
             Self::Sha256 => pbkdf2::PBKDF2_HMAC_SHA256,
@@ -56,34 +60,34 @@ fn xor(one: &[u8], other: &[u8]) -> Vec<u8> {
     one.iter().zip(other).map(|(one, other)| one ^ other).collect()
 }
 
-/// What a password is hashed with. Whoever asks is told it.
+/// The salt with which a password is hashed. It is sent to any client that requests it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Salt(pub [u8; 16]);
 
 impl Salt {
-    /// That of a name, whether somebody has it or not. A client is told it before it is known which key it has, so all keys of a principal have
-    /// the same one. Kept verifiers depend on it.
+    /// Derives the salt from a name, whether or not the principal exists. A client gets the salt before its key is
+    /// known, so all keys of a principal share it. Stored verifiers depend on this derivation.
     pub fn of(principal: &PrincipalName) -> Self {
         let derived = blake3::derive_key("meridian SCRAM salt 1", principal.as_str().as_bytes());
         Self(std::array::from_fn(|at| derived[at]))
     }
 }
 
-/// A client's word that it has a password.
+/// A client's proof that it knows a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proof {
-    /// Whose it is to be.
+    /// The principal that the client claims to be.
     pub principal: PrincipalName,
-    /// By which mechanism.
+    /// The hash function of the chosen mechanism.
     pub hash: ScramHash,
-    /// What both sides have said until then: the RFC's AuthMessage.
+    /// The messages exchanged so far: the RFC's AuthMessage.
     pub exchange: String,
     /// The RFC's ClientProof.
     pub bytes: Vec<u8>,
 }
 
 impl Proof {
-    /// As a client makes it.
+    /// Computes a proof as a client does.
     pub fn new(
         principal: PrincipalName,
         hash: ScramHash,
@@ -97,16 +101,16 @@ impl Proof {
     }
 }
 
-/// The node's word that it knows the password's verifier: the RFC's ServerSignature.
+/// The node's proof that it knows the password's verifier: the RFC's ServerSignature.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Signature(pub Vec<u8>);
 
-/// What is kept of a password for one mechanism.
+/// The stored form of a password for one mechanism.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Verifier {
     /// The RFC's StoredKey.
     pub stored_key: Vec<u8>,
-    /// Its ServerKey.
+    /// The RFC's ServerKey.
     pub server_key: Vec<u8>,
 }
 
@@ -117,7 +121,7 @@ impl Verifier {
     }
 }
 
-/// The same for all mechanisms.
+/// A password's verifiers for all mechanisms.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Verifiers {
     /// For [`ScramHash::Sha256`].
@@ -126,7 +130,7 @@ pub struct Verifiers {
     pub sha512: Verifier,
 }
 
-/// Without their bytes.
+/// Omits the key material.
 impl fmt::Debug for Verifiers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Verifiers").finish_non_exhaustive()
@@ -134,13 +138,14 @@ impl fmt::Debug for Verifiers {
 }
 
 impl Verifiers {
-    /// Of a password. Takes some milliseconds.
+    /// Computes the verifiers of a password. This takes a few milliseconds.
     pub fn new(password: &str, salt: Salt) -> Self {
         let of = |hash| Verifier::new(hash, password, salt);
         Self { sha256: of(ScramHash::Sha256), sha512: of(ScramHash::Sha512) }
     }
 
-    /// The answer to a proof; none: it was made with another password, or for another exchange.
+    /// Verifies a proof and returns the server signature. Returns `None` if the proof is for another password or
+    /// exchange.
     pub fn check(&self, proof: &Proof) -> Option<Signature> {
         let (hash, exchange) = (proof.hash, proof.exchange.as_bytes());
         let Verifier { stored_key, server_key } = match hash {
@@ -191,7 +196,7 @@ mod tests {
         }
     }
 
-    /// Otherwise no key that is there would sign in any more.
+    /// A change here would stop all existing keys from authenticating.
     #[test]
     fn what_is_kept_of_a_key_stays_the_same() {
         assert_eq!(hex(&Salt::of(&billing()).0), "2624f5d4e41c3ac64a2e2677dca59abc");

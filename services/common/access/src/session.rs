@@ -1,5 +1,7 @@
-//! Sessions of people who showed an API key once, as in a browser. One node holds them: who has a session's token counts as the key's
-//! principal there, for as long as the key is valid. Of the key they know the id alone.
+//! Login sessions for users who presented an API key once, for example in a browser.
+//!
+//! A session is local to one node, where its token authenticates as the key's principal for as long as the key is
+//! valid. Sessions store only the key's id.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,40 +13,39 @@ use meridian_types::Timestamp;
 
 use crate::{KeyId, StoredKey};
 
-/// How long a session lasts.
 const LASTS: Duration = Duration::from_secs(12 * 3600);
-/// So many are held at once.
+/// The maximum number of sessions on a node.
 const MOST: usize = 1000;
 
-/// What a session's holder shows with each request: 256 random bits.
+/// The 256 random bits that a client presents with each request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SessionToken([u8; 32]);
 
 impl SessionToken {
-    /// A token of random bytes.
+    /// Creates a token from random bytes.
     pub const fn new(random: [u8; 32]) -> Self {
         Self(random)
     }
 
-    /// The token itself: for its holder alone.
+    /// Returns the token as hex. Give it only to the session's owner.
     pub fn reveal(&self) -> String {
         Hash::from_bytes(self.0).to_hex().to_string()
     }
 
-    /// What is kept of it, so that a look-up takes no time that says something of others' tokens.
+    /// Returns the hash that is stored instead of the token, so that lookup timing reveals nothing about other tokens.
     fn hash(&self) -> [u8; 32] {
         *blake3::hash(&self.0).as_bytes()
     }
 }
 
-/// Without the token.
+/// Omits the token.
 impl fmt::Debug for SessionToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("SessionToken(…)")
     }
 }
 
-/// Text that is no token. It does not repeat the text.
+/// An error from parsing a token. It does not include the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid session token")]
 pub struct TokenError;
@@ -57,12 +58,12 @@ impl FromStr for SessionToken {
     }
 }
 
-/// A session.
+/// A login session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
-    /// The key that was shown.
+    /// The API key that was used to log in.
     pub key: KeyId,
-    /// When it ends, if the key is not revoked before.
+    /// The time at which the session ends, unless the key is revoked first.
     pub ends_at: Timestamp,
 }
 
@@ -71,8 +72,8 @@ pub struct Session {
 pub struct Sessions(BTreeMap<[u8; 32], Session>);
 
 impl Sessions {
-    /// Begins one for the holder of a valid key. Where there are too many, another one ends: of the same key, if it has any, so that
-    /// nobody can log others out by logging in.
+    /// Creates a session for a valid key. At the limit another session is evicted, preferably one of the same key, so
+    /// that logging in repeatedly cannot log others out.
     pub fn begin(&mut self, token: &SessionToken, key: &StoredKey, now: Timestamp) -> Session {
         self.0.retain(|_, session| now < session.ends_at);
         if self.0.len() >= MOST {
@@ -88,12 +89,11 @@ impl Sessions {
         session
     }
 
-    /// The session of a token, if it has not ended.
+    /// Returns the session of a token, unless it has expired.
     pub fn of(&self, token: &SessionToken, now: Timestamp) -> Option<Session> {
         self.0.get(&token.hash()).copied().filter(|session| now < session.ends_at)
     }
 
-    /// Ends one.
     pub fn end(&mut self, token: &SessionToken) {
         self.0.remove(&token.hash());
     }
@@ -161,7 +161,7 @@ mod tests {
         assert!(
             sessions.of(&token(3 * MOST as u64 - 1), now).is_some() && sessions.of(&token(1), now).is_none()
         );
-        // One that has none yet takes the place of the oldest.
+        // A key without sessions evicts the oldest one.
         sessions.begin(&token(9_999), &key(3, None), now);
         assert_eq!((sessions.0.len(), sessions.of(&token(0), now)), (MOST, None));
     }

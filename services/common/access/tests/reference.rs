@@ -1,4 +1,5 @@
-//! docs/reference/permissions.md is made from the code: `MERIDIAN_BLESS=1 cargo test -p meridian-access --test reference`.
+//! Generates and checks docs/reference/permissions.md. Regenerate it with `MERIDIAN_BLESS=1 cargo test -p
+//! meridian-access --test reference`.
 
 use meridian_access::{CALLS, Needs, Permission, Role, Scope};
 
@@ -61,7 +62,8 @@ fn calls() -> String {
 
 #[test]
 fn the_page_is_what_the_code_says() {
-    // Cargo runs tests in their crate's folder; where they were compiled may be another checkout.
+    // Use a relative path: Cargo runs tests in the crate's directory, but they may have been compiled in another
+    // checkout.
     let file = "../../../docs/reference/permissions.md";
     let page = format!("{HEAD}## Roles\n\n{}\n## Calls\n\n{}", roles(), calls());
     if std::env::var("MERIDIAN_BLESS").is_ok_and(|bless| bless == "1") {

@@ -1,6 +1,7 @@
-//! What it costs a batch that events could be traced: `cargo bench -p meridian-batch --bench traces`.
+//! Measures the cost of tracing per batch: `cargo bench -p meridian-batch --bench traces`.
 //!
-//! Each line is beside the least that every publish does, the check of its batch, measured in turns.
+//! Each result is compared with batch validation, the minimum work of any publish. The variants run in alternating
+//! rounds.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -14,10 +15,10 @@ use meridian_batch::{
 use meridian_types::{Lane, Offset};
 
 const TURNS: usize = 400;
-/// In each turn, of all batches together.
+/// The total number of events in the batches of one round.
 const EVENTS: u32 = 6_400;
 
-/// Takes each batch as the node's queue does, and lets it go.
+/// Accepts each step like the node's trace queue, and discards it.
 #[derive(Default)]
 struct Counter(AtomicU64);
 
@@ -39,13 +40,13 @@ fn batch(events: u32) -> Bytes {
 
 #[inline(never)]
 fn checked(batch: &Bytes) -> u32 {
-    accept(batch.clone(), &Limits::DEFAULT).expect("it is valid").1.events
+    accept(batch.clone(), &Limits::DEFAULT).expect("the batch is valid").1.events
 }
 
-/// As a gateway has it: the batch is kept where somebody traces, and handed over once it is acknowledged.
+/// Mimics a gateway, which retains the batch if tracing is on and hands it over once it is acknowledged.
 #[inline(never)]
 fn published(batch: &Bytes, traces: &MaybeTraces) -> u32 {
-    let (batch, info) = accept(batch.clone(), &Limits::DEFAULT).expect("it is valid");
+    let (batch, info) = accept(batch.clone(), &Limits::DEFAULT).expect("the batch is valid");
     let kept = traces.as_ref().map(|_| batch.clone());
     if let Some((traces, batch)) = traces.as_ref().zip(kept) {
         traces.take(TakenStep {
@@ -72,7 +73,7 @@ fn time(batches: u32, work: impl Fn() -> u32) -> Duration {
     begun.elapsed() / batches
 }
 
-/// In slower turns others had the machine too.
+/// Takes the minimum, because slower rounds were disturbed by other processes.
 fn quickest(times: Vec<Duration>) -> Duration {
     times.into_iter().min().unwrap_or_default()
 }

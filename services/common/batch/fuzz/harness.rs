@@ -1,4 +1,4 @@
-//! What must hold for any input: shared by the fuzz targets and by `tests/batch/seeded.rs`.
+//! Invariants that must hold for any input, shared by the fuzz targets and `tests/batch/seeded.rs`.
 #![allow(dead_code, missing_docs)] // Each target uses its own part.
 
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use meridian_batch::{
 };
 use meridian_types::{Offset, ProducerEpoch, ProducerId, Timestamp};
 
-/// Small, so that they are met.
+/// Small limits, so that fuzzed inputs reach them.
 const LIMITS: Limits = Limits {
     batch_bytes: 64 * 1024,
     uncompressed_bytes: 96 * 1024,
@@ -18,7 +18,7 @@ const LIMITS: Limits = Limits {
     events: 500,
 };
 
-/// Any bytes at all: judged as they are, and again after someone has made length, magic and CRC right.
+/// Checks arbitrary bytes as they are, and again with the length, magic and CRC corrected.
 pub fn any_bytes(data: &[u8]) {
     judge(data);
     if data.len() >= HEADER_BYTES {
@@ -28,7 +28,7 @@ pub fn any_bytes(data: &[u8]) {
     }
 }
 
-/// Makes length, magic and CRC right. The bytes hold a header.
+/// Corrects the length, magic and CRC. `batch` must be at least as long as a header.
 pub fn seal(batch: &mut [u8]) {
     let length = (batch.len() - (BATCH_LENGTH + 4)) as i32;
     batch[BATCH_LENGTH..BATCH_LENGTH + 4].copy_from_slice(&length.to_be_bytes());
@@ -38,7 +38,8 @@ pub fn seal(batch: &mut [u8]) {
     batch[CRC..ATTRIBUTES].copy_from_slice(&crc.to_be_bytes());
 }
 
-/// Both ways in agree; what is taken keeps the limits, counts up from its base, and can be made again.
+/// Checks that `validate` and `decode` agree, and that an accepted batch respects the limits, has consecutive offsets
+/// and can be re-encoded.
 fn judge(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let info = match (validate(data, &LIMITS), decode(bytes.clone(), &LIMITS)) {
@@ -51,12 +52,12 @@ fn judge(data: &[u8]) {
             assert!(!error.to_string().is_empty());
             return;
         }
-        (judged, decoded) => panic!("two verdicts: {judged:?}, {decoded:?}"),
+        (judged, decoded) => panic!("validate and decode disagree: {judged:?}, {decoded:?}"),
     };
     assert!(data.len() <= LIMITS.batch_bytes && info.uncompressed_bytes <= LIMITS.uncompressed_bytes);
     let Ok(view) = BatchView::new(data) else { panic!("validated, but not a batch") };
     let Offset(base) = view.base_offset();
-    let Ok(records) = decode(bytes, &LIMITS) else { panic!("taken once, refused then") };
+    let Ok(records) = decode(bytes, &LIMITS) else { panic!("the second decode rejected an accepted batch") };
     let records: Vec<_> = records.collect();
     assert_eq!(records.len(), info.events as usize);
     assert!(records.iter().map(|r| r.offset.0).eq(base..base + u64::from(info.events)));
@@ -66,7 +67,7 @@ fn judge(data: &[u8]) {
     again(info.codec, info.producer, &events);
 }
 
-/// Encodes and decodes. Other deltas than before can make the batch a little larger than it was.
+/// Encodes and decodes `events`. The limits are raised because different deltas can make the batch slightly larger.
 fn again(codec: Codec, producer: Option<Producer>, events: &[Event]) {
     let limits = Limits { batch_bytes: 1024 * 1024, uncompressed_bytes: 1024 * 1024, ..LIMITS };
     let mut builder = BatchBuilder::new(codec).with_limits(limits);
@@ -75,23 +76,23 @@ fn again(codec: Codec, producer: Option<Producer>, events: &[Event]) {
     }
     for event in events {
         if let Err(error) = builder.push(event) {
-            panic!("an event within the limits was refused: {error}");
+            panic!("an event within the limits was rejected: {error}");
         }
     }
     let batch = match builder.build() {
         Ok(batch) => batch,
-        Err(error) => panic!("a batch within the limits was refused: {error}"),
+        Err(error) => panic!("a batch within the limits was rejected: {error}"),
     };
     match decode(batch, &limits) {
         Ok(records) => {
             assert_eq!(records.info().producer, producer);
             assert!(records.map(|r| r.event).eq(events.iter().cloned()));
         }
-        Err(error) => panic!("what was built was refused: {error}"),
+        Err(error) => panic!("a built batch failed to decode: {error}"),
     }
 }
 
-/// Events chosen by the input: encoded, decoded, compared.
+/// Derives events from the input and checks that they survive encoding and decoding.
 pub fn round_trip(data: &[u8]) {
     let mut source = Source(data);
     let codec = Codec::ALL[usize::from(source.byte()) % Codec::ALL.len()];
@@ -107,7 +108,7 @@ pub fn round_trip(data: &[u8]) {
     again(codec, producer, &events);
 }
 
-/// Choices, read from the input; zeros once it has ended.
+/// Reads random choices from the fuzz input, yielding zeros once it is exhausted.
 struct Source<'a>(&'a [u8]);
 
 impl Source<'_> {
@@ -128,7 +129,7 @@ impl Source<'_> {
         taken
     }
 
-    /// Null, or some bytes a number of times over, so that codecs have something to do.
+    /// Returns null or a repeated byte sequence, so that codecs have something to compress.
     fn part(&mut self) -> Option<Bytes> {
         let times = usize::from(self.byte() % 50);
         (times > 0).then(|| Bytes::from(self.taken(32).repeat(times - 1)))

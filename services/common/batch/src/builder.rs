@@ -1,4 +1,4 @@
-//! Events to batches.
+//! Encodes events into batches.
 
 use bytes::{BufMut, Bytes};
 use meridian_types::{Offset, ProducerEpoch, ProducerId};
@@ -7,16 +7,16 @@ use crate::compress::compress_after;
 use crate::layout::{self, HEADER_BYTES, MAGIC_V2};
 use crate::{BatchError, Codec, Event, Limits, MAX_TIMESTAMP, Producer, RecordFault, varint};
 
-/// Makes one batch that [`validate`](crate::validate) takes under the same limits.
+/// Builds one batch that [`validate`](crate::validate) accepts under the same limits.
 ///
-/// Events are encoded as they are pushed, so [`BatchBuilder::bytes`] is always exact, and an event that does not fit
-/// leaves the builder as it was.
+/// Events are encoded as they are pushed, so [`BatchBuilder::bytes`] is always exact. An event that does not fit leaves
+/// the builder unchanged.
 #[derive(Clone, Debug)]
 pub struct BatchBuilder {
     codec: Codec,
     limits: Limits,
     producer: Option<Producer>,
-    /// Room for the header, then the records, not compressed.
+    /// Space for the header, followed by the uncompressed records.
     buffer: Vec<u8>,
     events: u32,
     base_timestamp: i64,
@@ -24,7 +24,7 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// An empty batch, under the limits of the interface.
+    /// Creates an empty batch with the default limits.
     pub fn new(codec: Codec) -> Self {
         Self {
             codec,
@@ -37,7 +37,7 @@ impl BatchBuilder {
         }
     }
 
-    /// Under other limits, or those of the format where they are lower: its lengths and counts are 31 bits.
+    /// Sets the limits, capped at the format's 31-bit lengths and counts.
     #[must_use]
     pub fn with_limits(mut self, limits: Limits) -> Self {
         const FORMAT: usize = i32::MAX as usize;
@@ -46,46 +46,44 @@ impl BatchBuilder {
         self
     }
 
-    /// Of an idempotent producer.
+    /// Sets the idempotent producer of the batch.
     #[must_use]
     pub fn with_producer(mut self, producer: Producer) -> Self {
         self.producer = Some(producer);
         self
     }
 
-    /// Compressed otherwise.
+    /// Sets the compression codec.
     #[must_use]
     pub fn with_codec(mut self, codec: Codec) -> Self {
         self.codec = codec;
         self
     }
 
-    /// With room for `bytes` of events: what is known to come is not moved as the batch grows, and no more is held than
-    /// it takes.
+    /// Reserves space for `bytes` of events, so that the buffer is neither reallocated nor larger than needed.
     #[must_use]
     pub fn with_room_for(mut self, bytes: usize) -> Self {
         self.buffer.reserve(bytes.min(self.limits.uncompressed_bytes));
         self
     }
 
-    /// Goes on in another buffer, with the room that it has.
+    /// Moves the contents into `buffer`, to reuse its capacity.
     pub fn move_into(&mut self, mut buffer: Vec<u8>) {
         buffer.clear();
         buffer.extend_from_slice(&self.buffer);
         self.buffer = buffer;
     }
 
-    /// How many events were pushed.
+    /// Returns the number of events pushed.
     pub fn events(&self) -> u32 {
         self.events
     }
 
-    /// Whether nothing was pushed yet.
     pub fn is_empty(&self) -> bool {
         self.events == 0
     }
 
-    /// The size of the batch, in bytes; no codec makes it larger.
+    /// Returns the uncompressed size of the batch in bytes. Compression never makes it larger.
     pub fn bytes(&self) -> usize {
         self.buffer.len()
     }
@@ -93,8 +91,9 @@ impl BatchBuilder {
     /// Adds an event.
     ///
     /// # Errors
-    /// If the event is over a limit by itself; or if it has no room here, which [`BatchError::is_full`] tells apart:
-    /// then build this batch and push the event to a new one. If that one is still empty, the event is too large.
+    /// Fails if the event itself exceeds a limit, or if the batch is full, which [`BatchError::is_full`] indicates. In
+    /// that case, build this batch and push the event to a new one. If an empty batch is full too, the event is too
+    /// large.
     pub fn push(&mut self, event: &Event) -> Result<(), BatchError> {
         let index = self.events;
         let timestamp = i64::try_from(event.timestamp.0).ok().filter(|time| *time <= MAX_TIMESTAMP).ok_or(
@@ -133,9 +132,10 @@ impl BatchBuilder {
         Ok(())
     }
 
-    /// The batch, with offset 0 and epoch 0 until a leader [stamps](crate::stamp) it. Records that its codec would make
-    /// smaller by less than a sixteenth, which is not worth what all readers spend on it, are left as they are, and the
-    /// batch says so. Of many records a sample decides, so that those which do not compress cost next to nothing.
+    /// Finishes the batch. Its offset and epoch are 0 until a leader [stamps](crate::stamp) it.
+    ///
+    /// The records stay uncompressed if the codec saves less than a sixteenth, which would not repay the readers' work.
+    /// For a large batch a sample decides, so incompressible data costs almost nothing.
     ///
     /// # Errors
     /// [`BatchError::Empty`], [`BatchError::Producer`] if the producer's id or epoch is negative, or
@@ -160,7 +160,7 @@ impl BatchBuilder {
         Ok(self.buffer.into())
     }
 
-    /// The header of what is in the buffer, without its CRC.
+    /// Encodes the header for the buffered records, leaving the CRC zero.
     fn header(&self) -> [u8; HEADER_BYTES] {
         let (id, epoch, sequence) = match self.producer {
             Some(producer) => (producer.id, producer.epoch, producer.sequence.get()),
@@ -169,7 +169,7 @@ impl BatchBuilder {
         let mut header = [0; HEADER_BYTES];
         let mut to = &mut header[..];
         to.put_u64(Offset::ZERO.0);
-        // The limits keep both far below 2³¹.
+        // The limits keep the length and the event count below 2³¹.
         to.put_i32((self.buffer.len() - layout::LEADER_EPOCH) as i32);
         to.put_u32(0);
         to.put_u8(MAGIC_V2);
@@ -200,7 +200,7 @@ fn write_nullable(to: &mut Vec<u8>, part: Option<&Bytes>) {
     }
 }
 
-/// How many bytes [`write_body`] takes.
+/// Returns the number of bytes that [`write_body`] writes.
 fn body_bytes(event: &Event, timestamp_delta: i64, offset_delta: u32) -> usize {
     let headers: usize = event
         .headers
@@ -215,7 +215,7 @@ fn body_bytes(event: &Event, timestamp_delta: i64, offset_delta: u32) -> usize {
         + headers
 }
 
-/// A record without its length.
+/// Writes a record without its length prefix.
 fn write_body(to: &mut Vec<u8>, event: &Event, timestamp_delta: i64, offset_delta: u32) {
     to.push(0);
     varint::write(to, timestamp_delta);

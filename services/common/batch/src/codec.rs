@@ -1,4 +1,4 @@
-//! How the records of a batch are compressed.
+//! The compression codecs for the records of a batch.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Records to compressed records, as Kafka's Java client writes them.
+//! Compresses records in the same formats as Kafka's Java client.
 
 use std::io::{self, Write};
 
@@ -7,28 +7,28 @@ use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_outpu
 
 use crate::{BatchError, Codec};
 
-/// What the Java snappy library writes first: a magic, version 1, compatible with version 1.
+/// The header of the Java snappy library: a magic, version 1 and minimum compatible version 1.
 pub(crate) const XERIAL_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
-/// How much it puts into a block.
+/// The uncompressed block size of the Java snappy library.
 const XERIAL_BLOCK: usize = 32 * 1024;
-/// What `zstd` and Kafka use unless told otherwise.
+/// The default level of `zstd` and Kafka.
 const ZSTD_LEVEL: i32 = 3;
 
-/// How an LZ4 frame of independent blocks of at most 64 KiB begins, without checksums of its content: magic, FLG, BD, and
-/// the checksum of these two.
+/// The header of an LZ4 frame with independent blocks of at most 64 KiB and no content checksums: magic, FLG, BD, and
+/// the checksum of the last two.
 pub(crate) const LZ4_HEADER: [u8; 7] = [0x04, 0x22, 0x4d, 0x18, 0x60, 0x40, 0x82];
-/// How much goes into a block, at most.
+/// The maximum uncompressed size of an LZ4 block.
 pub(crate) const LZ4_BLOCK: usize = 64 * 1024;
-/// The bit of a block's length that says that the block is not compressed.
+/// The bit in a block's length that marks the block as uncompressed.
 pub(crate) const LZ4_STORED: u32 = 1 << 31;
-/// Records beyond this are compressed only if a sample of them is worth it.
+/// Records larger than this are compressed only if a sample of them compresses well.
 const SAMPLED_BEYOND: usize = 16 * 1024;
-/// A sample is so many pieces of this size, evenly spread: of many small records it has several, and what repeats from one
-/// to the next; and no single large one decides for the others.
+/// The number and size of the evenly spread pieces in a sample. Each piece spans several small records, so it shows
+/// their repetition, and no single large record decides for the rest.
 const SAMPLE: (usize, usize) = (4, 1024);
 
-/// Room for `header` bytes, and after it `records`, compressed; none if that is not worth it. The same records always
-/// come to the same.
+/// Returns `header_bytes` zero bytes followed by the compressed `records`, or `None` if compression saves too little.
+/// The result is deterministic.
 pub(crate) fn compress_after(
     header: usize,
     codec: Codec,
@@ -52,7 +52,7 @@ fn is_worth_it(codec: Codec, sample: &[u8]) -> Result<bool, BatchError> {
     Ok(is_smaller(compressed.len(), sample.len()))
 }
 
-/// Whether at least a sixteenth is saved: with less, time is lost at each end for nothing.
+/// Whether compression saves at least a sixteenth. A smaller saving does not repay the time spent at both ends.
 const fn is_smaller(compressed: usize, records: usize) -> bool {
     compressed <= records - records.div_ceil(16)
 }
@@ -62,14 +62,14 @@ fn sample(records: &[u8]) -> Vec<u8> {
     let stride = records.len() / pieces;
     let mut sample = Vec::with_capacity(pieces * bytes);
     for piece in 0..pieces {
-        // From the middle of each quarter: a batch begins and ends like any other, but its first record may be another.
+        // Sample the middle of each quarter, because the first record may be atypical.
         let at = piece * stride + (stride - bytes) / 2;
         sample.extend_from_slice(&records[at..at + bytes]);
     }
     sample
 }
 
-/// Appends `records`, compressed. `codec` is not [`Codec::None`].
+/// Appends the compressed `records` to `out`. `codec` must not be [`Codec::None`].
 fn compress(codec: Codec, records: &[u8], to: &mut Vec<u8>) -> Result<(), BatchError> {
     let compressed = match codec {
         Codec::None => to.write_all(records),
@@ -98,7 +98,7 @@ fn snappy(records: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
     Ok(())
 }
 
-/// One frame, made by hand: the library's encoder copies what it is given, and what it makes of it, once more.
+/// Writes the LZ4 frame directly, because the library's encoder makes an extra copy of both input and output.
 fn lz4(records: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
     let mut table = CompressTable::default();
     to.extend_from_slice(&LZ4_HEADER);

@@ -1,4 +1,4 @@
-//! Batches back to events.
+//! Decodes batches into events.
 
 use std::borrow::Cow;
 use std::iter::FusedIterator;
@@ -10,13 +10,13 @@ use crate::validate::open;
 use crate::walk::Walk;
 use crate::{BatchError, BatchInfo, BatchView, Event, Header, Limits, Record};
 
-/// Validates a batch as [`validate`](crate::validate) does, then gives its records.
+/// Validates a batch like [`validate`](crate::validate), then returns its records.
 ///
-/// Keys and values are slices, never copies: of `bytes` if the batch is not compressed, else of its decompressed
-/// records. One that is kept keeps all of them in memory.
+/// Keys and values are zero-copy slices of `bytes`, or of the decompressed records. Retaining one of them keeps the
+/// whole buffer in memory.
 ///
 /// # Errors
-/// [`BatchError`], for the first thing that is wrong.
+/// [`BatchError`] for the first problem found.
 pub fn decode(bytes: Bytes, limits: &Limits) -> Result<Records, BatchError> {
     let view = BatchView::new(&bytes)?;
     let (info, records) = open(&view, limits)?;
@@ -35,8 +35,8 @@ pub fn decode(bytes: Bytes, limits: &Limits) -> Result<Records, BatchError> {
     })
 }
 
-/// The records of a batch that was found valid, in order of their offsets. Made one at a time: a batch of a million
-/// tiny events is a few megabytes, but as many times its size once they are all made.
+/// An iterator over the records of a valid batch, in offset order. Records are decoded lazily, because a million tiny
+/// events take a few megabytes encoded but many times that decoded.
 #[derive(Clone, Debug)]
 pub struct Records {
     info: BatchInfo,
@@ -44,13 +44,13 @@ pub struct Records {
     base_timestamp: i64,
     limits: Limits,
     records: Bytes,
-    /// Where the next one begins.
+    /// The byte offset of the next record.
     at: usize,
     next: u32,
 }
 
 impl Records {
-    /// What the batch holds, also after records were taken.
+    /// Returns the summary of the whole batch, however many records have been read.
     pub fn info(&self) -> &BatchInfo {
         &self.info
     }
@@ -71,8 +71,8 @@ impl Iterator for Records {
         });
         let record = match record {
             Ok(record) => record,
-            // `decode` has walked these very bytes under these very limits, and they cannot change.
-            Err(error) => unreachable!("valid a moment ago: {error}"),
+            // `decode` already validated these immutable bytes under the same limits.
+            Err(error) => unreachable!("the batch was already validated: {error}"),
         };
         let event = Event {
             key: slice(record.key),

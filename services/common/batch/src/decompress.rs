@@ -1,7 +1,6 @@
-//! Compressed records back to records, never past a cap.
+//! Decompresses records, up to a size cap.
 //!
-//! What is allocated grows with what was really decompressed, and stops at the cap; what a stream claims about itself
-//! moves nothing.
+//! Allocation grows with the bytes actually decompressed and stops at the cap, whatever size a stream declares.
 
 use std::io::{self, BufRead, Read};
 
@@ -13,7 +12,7 @@ use zstd::stream::read::Decoder as ZstdDecoder;
 use crate::compress::{LZ4_BLOCK, LZ4_HEADER, LZ4_STORED, XERIAL_HEADER};
 use crate::{BatchError, Codec};
 
-/// The window that `zstd -19` asks for, 8 MiB: the most that a stream may make the decoder set aside.
+/// The largest window that a stream may make the decoder allocate: 8 MiB, which `zstd -19` needs.
 const ZSTD_WINDOW_LOG: u32 = 23;
 /// The start of every LZ4 frame.
 const LZ4_MAGIC: [u8; 4] = 0x184D_2204_u32.to_le_bytes();
@@ -21,10 +20,10 @@ const LZ4_MAGIC: [u8; 4] = 0x184D_2204_u32.to_le_bytes();
 const LZ4_VERSION_AND_INDEPENDENT: u8 = 0b1110_0000;
 /// Version 01, independent blocks.
 const LZ4_EXPECTED: u8 = 0b0110_0000;
-/// More than snappy can ever expand: a copy of 64 bytes takes 3.
+/// An upper bound on snappy's expansion ratio: a 64-byte copy is encoded in 3 bytes.
 const SNAPPY_EXPANSION: usize = 22;
 
-/// The records that `bytes` hold. `codec` is not [`Codec::None`].
+/// Decompresses the records in `bytes`. `codec` must not be [`Codec::None`].
 pub(crate) fn decompress(codec: Codec, bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
     match codec {
         Codec::None => {
@@ -85,7 +84,7 @@ fn read_capped(
             Err(error) => return Err(invalid(codec, error)),
         }
     }
-    // At the cap: the stream must end here, and checks its own trailer as it does.
+    // At the cap the stream must end. This last read also verifies its trailer.
     match decoder.read(&mut [0]) {
         Ok(0) => Ok(records),
         Ok(_) => Err(BatchError::Uncompressed { limit: cap }),
@@ -95,7 +94,7 @@ fn read_capped(
 
 fn snappy(bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
     let mut records = Vec::new();
-    // Nothing in bare snappy begins so: it would start with a copy of what is not there yet.
+    // Raw snappy cannot start with this header, which would encode a copy of bytes that do not exist yet.
     let Some(mut blocks) = bytes.strip_prefix(&XERIAL_HEADER) else {
         snappy_block(bytes, &mut records, cap)?;
         return Ok(records);
@@ -111,14 +110,14 @@ fn snappy(bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
     Ok(records)
 }
 
-/// Appends one block of bare snappy.
+/// Appends one decompressed block of raw snappy.
 fn snappy_block(block: &[u8], records: &mut Vec<u8>, cap: usize) -> Result<(), BatchError> {
     let claimed = snap::raw::decompress_len(block).map_err(|error| invalid(Codec::Snappy, error))?;
     let filled = records.len();
     if claimed > cap - filled {
         return Err(BatchError::Uncompressed { limit: cap });
     }
-    // A block states its length, and snap wants the room for it: do not give it to one that cannot be telling the truth.
+    // The decoder needs a buffer of the declared length, so reject an impossible length before allocating it.
     if claimed > block.len().saturating_mul(SNAPPY_EXPANSION) {
         return Err(invalid(
             Codec::Snappy,
@@ -140,8 +139,7 @@ fn lz4(bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
     if let Some(blocks) = bytes.strip_prefix(&LZ4_HEADER) {
         return lz4_blocks(blocks, cap);
     }
-    // Kafka reads this kind of frame and no other, so what Kafka could not read is not taken either: legacy frames,
-    // skippable ones, and blocks that lean on others.
+    // Accept only the frames that Kafka can read. This excludes legacy frames, skippable frames and dependent blocks.
     let header = bytes.strip_prefix(&LZ4_MAGIC).and_then(|rest| rest.first());
     match header {
         Some(flg) if flg & LZ4_VERSION_AND_INDEPENDENT == LZ4_EXPECTED => {}
@@ -151,19 +149,19 @@ fn lz4(bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
     let mut decoder = FrameDecoder::new(Whole { rest: bytes, starved: false });
     let records = read_capped(Codec::Lz4, &mut decoder, bytes.len(), cap)?;
     let Whole { rest, starved } = decoder.into_inner();
-    // The decoder takes an end of input between two blocks for the end of the frame.
+    // The decoder treats EOF between two blocks as the end of the frame.
     if starved {
         return Err(invalid(Codec::Lz4, "truncated before the end mark"));
     }
     no_tail(Codec::Lz4, rest, records)
 }
 
-/// The rest of a frame that begins as ours and Kafka's do: blocks, and an end mark. Decompressed straight to where they
-/// stay, which the library's decoder does not.
+/// Decompresses the blocks and end mark of a frame with the header that Meridian and Kafka write. Unlike the library's
+/// decoder, this writes directly into the output buffer.
 fn lz4_blocks(mut bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
     let cut_short = || invalid(Codec::Lz4, "truncated before the end mark");
     let mut records = Vec::new();
-    // What is behind this is room that was cleared already.
+    // The bytes of `records` beyond `filled` are already zeroed spare space.
     let mut filled = 0;
     loop {
         let (length, rest) = bytes.split_first_chunk().ok_or_else(cut_short)?;
@@ -173,13 +171,13 @@ fn lz4_blocks(mut bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
             return no_tail(Codec::Lz4, rest, records);
         }
         let (stored, length) = (length & LZ4_STORED != 0, (length & !LZ4_STORED) as usize);
-        // A stored block of nothing is an end mark to Kafka, which would read less of the batch than we do.
+        // Kafka treats an empty stored block as the end mark, so it would read less of the batch than we do.
         if length > LZ4_BLOCK || length == 0 {
             return Err(invalid(Codec::Lz4, format_args!("invalid block of {length} bytes")));
         }
         let (block, rest) = rest.split_at_checked(length).ok_or_else(cut_short)?;
         let room = LZ4_BLOCK.min(cap - filled);
-        // Cleared once for all blocks: they may be many, and of a byte each.
+        // Zero the space once rather than per block, because there may be many one-byte blocks.
         if records.len() < filled + room {
             if records.capacity() < filled + room {
                 let doubled = records.capacity().saturating_mul(2).min(cap);
@@ -207,7 +205,7 @@ fn lz4_blocks(mut bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
     }
 }
 
-/// Input that remembers whether more was asked of it than it had.
+/// A reader that records whether a read hit the end of the input.
 struct Whole<'a> {
     rest: &'a [u8],
     starved: bool,
@@ -259,7 +257,7 @@ mod tests {
         assert_eq!(lz4(&tail, 5), Err(BatchError::CompressedTail { codec: Codec::Lz4, bytes: 1 }));
         let large = frame(&[(LZ4_BLOCK as u32 + 1, &[0; LZ4_BLOCK + 1])]);
         assert!(matches!(lz4(&large, 1 << 20), Err(BatchError::Decompress { .. })));
-        // A compressed block that goes past the cap by one byte, and one that goes past its own limit.
+        // Test a compressed block that exceeds the cap by one byte, and one that exceeds the block size.
         let zeros = |bytes| lz4_flex::block::compress(&vec![0; bytes]);
         let block = zeros(1000);
         let one = frame(&[(block.len() as u32, &block), (0, b"")]);

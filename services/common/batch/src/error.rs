@@ -1,4 +1,4 @@
-//! What is wrong with a batch.
+//! Errors from validating or building a batch.
 
 use crate::{Codec, MAX_TIMESTAMP};
 

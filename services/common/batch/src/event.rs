@@ -1,10 +1,10 @@
-//! What users publish and read.
+//! The events that users publish and consume.
 
 use bytes::Bytes;
 use meridian_types::{Offset, Timestamp};
 
-/// The latest timestamp that an event may carry: what fits the 48 bits of an hlc, in the year 10889. Microseconds
-/// taken for milliseconds are beyond it, which is how they are noticed.
+/// The latest timestamp that an event may carry. It fits the 48 bits of an HLC, and falls in the year 10889.
+/// Microseconds passed as milliseconds exceed it, so that mistake is detected.
 pub const MAX_TIMESTAMP: i64 = (1 << 48) - 1;
 
 /// An event header. An event can have several headers with the same key.
@@ -19,18 +19,19 @@ pub struct Header {
 /// An event.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Event {
-    /// What orders it: events of one key go to one partition. Null is not the same as empty.
+    /// The event's key. Events with the same key go to the same partition. `None` (null) differs from an empty key.
     pub key: Option<Bytes>,
-    /// What it says. Null is a tombstone, and not the same as empty.
+    /// The event's payload. `None` (null) is a tombstone and differs from an empty value.
     pub value: Option<Bytes>,
-    /// Its headers, in order.
+    /// The event's headers, in order.
     pub headers: Vec<Header>,
-    /// When its producer says that it happened.
+    /// The time of the event, as set by its producer.
     pub timestamp: Timestamp,
 }
 
 impl Event {
-    /// What counts towards the limit of an event: key, value, header keys and header values together, in bytes.
+    /// Returns the size that counts towards the event limit: the bytes of the key, value, header keys and header
+    /// values.
     pub fn bytes(&self) -> usize {
         let length = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
         let headers: usize = self.headers.iter().map(|h| h.key.len() + length(&h.value)).sum();
@@ -38,11 +39,11 @@ impl Event {
     }
 }
 
-/// An event in its place in a lane.
+/// An event with its offset in a lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Where it is.
+    /// The event's offset in its lane.
     pub offset: Offset,
-    /// What is there.
+    /// The event itself.
     pub event: Event,
 }

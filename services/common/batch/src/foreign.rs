@@ -1,5 +1,5 @@
-//! Batches as a Kafka broker has stored them, for whoever copies them: compaction has left holes in their offsets, they are parts of
-//! transactions, their times are the broker's or none.
+//! Reads batches as a Kafka broker stores them, for importing. They may have offset gaps from compaction, belong to
+//! transactions, and have broker-assigned or missing timestamps.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use meridian_types::{Offset, Timestamp};
@@ -11,10 +11,11 @@ use crate::{
     BatchError, BatchView, Codec, Event, Header, Limits, MAX_TIMESTAMP, Producer, Record, RecordFault,
 };
 
-/// The events of such a batch, each at its offset and with the time that Kafka's readers see, or the nearest that an event can have.
+/// Decodes a broker's batch. Each event has its offset and the timestamp that Kafka consumers see, clamped to the valid
+/// range.
 ///
 /// # Errors
-/// [`BatchError`]: it is damaged, or over the limits for its records.
+/// [`BatchError`] if the batch is corrupt or its records exceed the limits.
 pub fn decode_foreign(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record>, BatchError> {
     let view = intact(bytes)?;
     let records = match view.codec().ok_or(BatchError::UnknownCodec(view.attributes() as u8))? {
@@ -42,11 +43,11 @@ pub fn decode_foreign(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record>, Bat
     Ok(all)
 }
 
-/// The same records, byte for byte, as another producer sends them, or none, and outside of any transaction. Whether that is a batch which is
-/// taken is for [`accept`](crate::accept) to say.
+/// Rewrites the header for another producer, or none, outside any transaction. The record bytes are unchanged. The
+/// result must still pass [`accept`](crate::accept).
 ///
 /// # Errors
-/// [`BatchError`]: it is damaged, or its records do not say their times.
+/// [`BatchError`] if the batch is corrupt or uses `LogAppendTime`.
 pub fn reissue(bytes: &[u8], producer: Option<Producer>) -> Result<Bytes, BatchError> {
     let view = intact(bytes)?;
     if view.is_log_append_time() {

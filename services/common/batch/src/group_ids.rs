@@ -1,17 +1,17 @@
-//! The ids that Kafka's clients give groups, which are any text, and the names of the bus's groups, which are as those of streams. Pure.
+//! Maps Kafka group ids, which can be any text, to Meridian group names, which follow the rules for stream names.
 //!
-//! An id that is such a name is the name. Any other is escaped: `my group` is `_kafka.my_20group`. Since every name is an id too, that one is a
-//! second id of the same group. No two ids that need an escape share a name.
+//! An id that is a valid name maps to itself. Any other id is escaped: `my group` becomes `_kafka.my_20group`. Every
+//! name is also an id, so the escaped form is a second id of the same group. No two ids that need escaping share a
+//! name.
 
 use meridian_types::StreamName;
 use meridian_types::limits::NAME_BYTES;
 
-/// What escaped names begin with.
 const ESCAPED: &str = "_kafka.";
-/// Stands before the two hex digits of a byte.
+/// Precedes the two hex digits of an escaped byte.
 const MARK: char = '_';
 
-/// An id that no name stands for: it is empty, or too long.
+/// A group id that is empty or too long to map to a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a group id must have 1 to {most} bytes. If the id is not a valid stream name, the limit is \
@@ -21,16 +21,16 @@ const MARK: char = '_';
 )]
 pub struct BadGroupId;
 
-/// The bus's name for a client's id.
+/// Returns the group name for a Kafka group id.
 ///
 /// # Errors
-/// [`BadGroupId`].
+/// [`GroupIdError`] if the id is empty or too long.
 pub fn name_of(id: &str) -> Result<StreamName, BadGroupId> {
     let escape = || (1..=NAME_BYTES).contains(&id.len()).then(|| escaped(id));
     StreamName::new(id).ok().or_else(|| StreamName::new(escape()?).ok()).ok_or(BadGroupId)
 }
 
-/// What clients call a group of the bus.
+/// Returns the Kafka group id for a group name.
 pub fn id_of(name: &str) -> String {
     let leads_back = |id: &String| name_of(id).is_ok_and(|back| back.as_str() == name);
     unescaped(name).filter(leads_back).unwrap_or_else(|| name.to_owned())

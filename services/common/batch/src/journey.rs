@@ -1,4 +1,4 @@
-//! The steps of a stored batch on its way from publisher to subscribers, for whoever traces its events.
+//! The steps of a batch from publisher to subscribers, as reported for tracing.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -6,49 +6,47 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use meridian_types::{Lane, Offset, Timestamp};
 
-/// What has happened to a batch.
+/// A stage in the life of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// A gateway took it, and has acknowledged it.
+    /// A gateway accepted and acknowledged the batch.
     Publish,
-    /// Its region of origin has it on disk, at a majority of its replicas.
+    /// The batch is on disk at a majority of the replicas in its origin region.
     Commit,
-    /// Another region has it on disk, at a majority of its replicas.
+    /// The batch is on disk at a majority of the replicas in another region.
     Mirror,
-    /// It was sent to a subscriber.
+    /// The batch was sent to a subscriber.
     Deliver,
 }
 
-/// A step that a batch has behind it.
+/// A step that a batch has completed.
 #[derive(Clone, Debug)]
 pub struct TakenStep {
-    /// Which.
     pub step: Step,
-    /// Where the batch is.
     pub lane: Lane,
-    /// The offset of its first event.
+    /// The offset of the batch's first event.
     pub base: Offset,
-    /// How many events it has.
+    /// The number of events in the batch.
     pub events: u32,
-    /// As it is stored.
+    /// The encoded batch, as stored.
     pub batch: Bytes,
-    /// Events before this offset took no part in it.
+    /// Events before this offset were not part of the step.
     pub from: Offset,
-    /// Neither did older events.
+    /// Events older than this were not part of the step.
     pub not_before: Option<Timestamp>,
-    /// When it began, by this node's clock.
+    /// The start of the step, by this node's clock.
     pub began: SystemTime,
-    /// How long it took.
     pub took: Duration,
-    /// What the latency of this step is, where that is measured. Whoever takes the step shows it.
+    /// The step's latency, if it is measured. The tracer that accepts the step reports it.
     pub latency: Option<Duration>,
 }
 
-/// Takes steps, to make spans of those with sampled events.
+/// Receives completed steps and creates spans for their sampled events.
 pub trait Traces: Send + Sync {
-    /// Called where the batch passes: it must neither block nor read the batch. False: it is not taken, as there are too many.
+    /// Called on the data path, so it must not block or parse the batch. Returns false if the step was dropped because
+    /// of overload.
     fn take(&self, step: TakenStep) -> bool;
 }
 
-/// None: nobody traces.
+/// The tracer, or `None` if tracing is off.
 pub type MaybeTraces = Option<Arc<dyn Traces>>;

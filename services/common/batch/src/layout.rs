@@ -37,43 +37,43 @@
 //! | then for each header: headerKeyLength, headerKey | varint, UTF-8 | null is not allowed |
 //! | headerValueLength, headerValue | varint, bytes | null is allowed |
 
-/// The bytes before the first record.
+/// The size of the batch header, which precedes the first record.
 pub const HEADER_BYTES: usize = 61;
-/// The only magic byte there is.
+/// The only supported magic byte.
 pub const MAGIC_V2: u8 = 2;
 
-/// Where baseOffset is.
+/// The byte offset of `baseOffset`.
 pub const BASE_OFFSET: usize = 0;
-/// Where batchLength is.
+/// The byte offset of `batchLength`.
 pub const BATCH_LENGTH: usize = 8;
-/// Where partitionLeaderEpoch is: also the first byte that batchLength counts.
+/// The byte offset of `partitionLeaderEpoch`, which is the first byte that `batchLength` counts.
 pub const LEADER_EPOCH: usize = 12;
-/// Where magic is.
+/// The byte offset of `magic`.
 pub const MAGIC: usize = 16;
-/// Where crc is.
+/// The byte offset of `crc`.
 pub const CRC: usize = 17;
-/// Where attributes is: also the first byte that the crc covers.
+/// The byte offset of `attributes`, which is the first byte that the CRC covers.
 pub const ATTRIBUTES: usize = 21;
-/// Where lastOffsetDelta is.
+/// The byte offset of `lastOffsetDelta`.
 pub const LAST_OFFSET_DELTA: usize = 23;
-/// Where baseTimestamp is.
+/// The byte offset of `baseTimestamp`.
 pub const BASE_TIMESTAMP: usize = 27;
-/// Where maxTimestamp is.
+/// The byte offset of `maxTimestamp`.
 pub const MAX_TIMESTAMP: usize = 35;
-/// Where producerId is.
+/// The byte offset of `producerId`.
 pub const PRODUCER_ID: usize = 43;
-/// Where producerEpoch is.
+/// The byte offset of `producerEpoch`.
 pub const PRODUCER_EPOCH: usize = 51;
-/// Where baseSequence is.
+/// The byte offset of `baseSequence`.
 pub const BASE_SEQUENCE: usize = 53;
-/// Where recordsCount is.
+/// The byte offset of `recordsCount`.
 pub const RECORDS_COUNT: usize = 57;
 
-/// The bits of attributes that name the codec.
+/// The attribute bits that hold the codec.
 pub const CODEC_MASK: i16 = 0b111;
-/// The bit of attributes that says that timestamps are the broker's.
+/// The attribute bit for broker-assigned timestamps.
 pub const LOG_APPEND_TIME: i16 = 1 << 3;
-/// The bit of attributes that says that the batch is part of a transaction.
+/// The attribute bit for a batch that is part of a transaction.
 pub const TRANSACTIONAL: i16 = 1 << 4;
-/// The bit of attributes that says that the records are markers and not events.
+/// The attribute bit for a control batch, whose records are markers rather than events.
 pub const CONTROL: i16 = 1 << 5;

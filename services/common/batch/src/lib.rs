@@ -1,13 +1,13 @@
-//! Batches of events, encoded as Kafka's RecordBatch v2: the bytes that are stored, mirrored and delivered.
+//! Encodes, validates and decodes batches of events in Kafka's RecordBatch v2 format, which is how they are stored,
+//! mirrored and delivered.
 //!
-//! Flows in: bytes that a client sent or that a log holds, and events to encode. Flows out: a typed verdict on the
-//! bytes, the events in them, or new bytes. Must never do I/O, read a clock, trust a length that it has not checked,
-//! or take more memory than [`Limits`] allows, whatever the bytes claim. The format is drawn in [`layout`].
+//! The crate does no I/O and reads no clock. It never trusts an unchecked length or allocates more than [`Limits`]
+//! allows, whatever the input claims. [`layout`] describes the format.
 //!
-//! A batch is walked once, by the gateway, with [`accept`]. After that only [`stamp`] changes it, in the two fields
-//! that lie outside its checksum.
+//! The gateway parses a batch once, with [`accept`]. After that only [`stamp`] changes it, in the two fields that its
+//! checksum does not cover.
 //!
-//! [`group_ids`] is the other thing of Kafka's that both its listener and the import from it have to know.
+//! [`group_ids`] is here because both the Kafka listener and the Kafka import need it.
 
 mod builder;
 mod codec;

@@ -1,24 +1,24 @@
-//! How much a batch may hold.
+//! Size limits for batches and events.
 
 use meridian_types::limits;
 
-/// What a batch may hold. The default is what the interface promises ([`meridian_types::limits`]).
+/// Size limits for a batch. The defaults are the API's limits ([`meridian_types::limits`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The largest batch as it is sent and stored, in bytes.
+    /// The maximum size of a batch as it is sent and stored, in bytes.
     pub batch_bytes: usize,
-    /// The most bytes that its records may decompress to. What decoding allocates is bounded by this.
+    /// The maximum decompressed size of the records, in bytes. This bounds the memory used for decoding.
     pub uncompressed_bytes: usize,
-    /// The largest event: key, value, header keys and header values together, in bytes.
+    /// The maximum total size of an event's key, value, header keys and header values, in bytes.
     pub event_bytes: usize,
-    /// The most headers of an event. Empty headers weigh nothing in `event_bytes` but do in memory.
+    /// The maximum number of headers per event. Empty headers add nothing to `event_bytes` but still use memory.
     pub event_headers: usize,
-    /// The most events in a batch.
+    /// The maximum number of events in a batch.
     pub events: usize,
 }
 
 impl Limits {
-    /// Those of the interface.
+    /// The API's limits.
     pub const DEFAULT: Self = Self {
         batch_bytes: limits::BATCH_BYTES,
         uncompressed_bytes: limits::BATCH_BYTES,
@@ -27,7 +27,7 @@ impl Limits {
         events: limits::BATCH_EVENTS,
     };
 
-    /// Those of whatever a stream has stored, for its readers: it may take larger events than others do, or have done so once.
+    /// The limits for reading stored batches. A stream may allow, or once have allowed, larger events than the default.
     pub const STORED: Self = Self { event_bytes: limits::BATCH_BYTES, ..Self::DEFAULT };
 }
 

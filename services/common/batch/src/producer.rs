@@ -1,28 +1,29 @@
-//! Who wrote a batch, so that a retry is found.
+//! The producer identity in a batch, which is used to detect duplicates.
 
 use std::fmt;
 
 use meridian_types::{ProducerEpoch, ProducerId};
 
-/// The number of an event within its producer's session on a partition: from 0, and 0 again after 2³¹ − 1, as in Kafka.
+/// An event's sequence number within its producer's session on a partition. It starts at 0 and wraps after 2³¹ − 1, as
+/// in Kafka.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Sequence(i32);
 
 impl Sequence {
-    /// The first of a session.
+    /// The first sequence number of a session.
     pub const ZERO: Self = Self(0);
 
-    /// The sequence with this number; none if it is negative.
+    /// Returns `None` if `number` is negative.
     pub const fn new(number: i32) -> Option<Self> {
         if number < 0 { None } else { Some(Self(number)) }
     }
 
-    /// The bare number, never negative.
+    /// Returns the raw number, which is never negative.
     pub const fn get(self) -> i32 {
         self.0
     }
 
-    /// The sequence `events` further on.
+    /// Advances by `events`, wrapping around.
     #[must_use]
     pub const fn plus(self, events: u32) -> Self {
         let sum = self.0 as u64 + events as u64;
@@ -39,9 +40,9 @@ impl fmt::Display for Sequence {
 /// The idempotent producer of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Producer {
-    /// Which producer; not negative.
+    /// The producer's id. Never negative.
     pub id: ProducerId,
-    /// Which of its epochs; not negative.
+    /// The producer's epoch. Never negative.
     pub epoch: ProducerEpoch,
     /// The sequence of the batch's first event.
     pub sequence: Sequence,

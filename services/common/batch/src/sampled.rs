@@ -1,4 +1,4 @@
-//! Which events of a stored batch belong to a trace that their producer records.
+//! Finds the events in a stored batch whose trace context is sampled.
 
 use std::borrow::Cow;
 
@@ -9,20 +9,20 @@ use crate::trace_context::{TRACEPARENT, TraceContext};
 use crate::walk::Walk;
 use crate::{BatchError, BatchView, Codec, Limits};
 
-/// An event of a batch whose trace is recorded.
+/// An event that belongs to a sampled trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SampledEvent {
-    /// Its place in the batch, from 0.
+    /// The event's zero-based index in the batch.
     pub index: u32,
-    /// Where it was made.
+    /// The trace context from the event's `traceparent` header.
     pub context: TraceContext,
 }
 
-/// Finds the first `most` events that are sampled, among those that `is_wanted` wants by place and time. A `traceparent` that is none
-/// is no error: whoever wrote it is not traced.
+/// Finds the first `limit` sampled events that `filter` accepts by index and timestamp. An event with an invalid
+/// `traceparent` is skipped.
 ///
 /// # Errors
-/// The records do not read back. Their CRC is not looked at.
+/// Fails if the records cannot be decoded. The CRC is not checked.
 pub fn sampled(
     batch: &[u8],
     limits: &Limits,

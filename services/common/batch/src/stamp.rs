@@ -1,4 +1,4 @@
-//! What a leader writes into a batch when it appends it.
+//! Writes the offset and epoch into a batch when a leader appends it.
 
 use bytes::{Bytes, BytesMut};
 use meridian_types::{LogEpoch, Offset};
@@ -15,10 +15,10 @@ pub fn stamp(batch: &mut [u8], base_offset: Offset, leader_epoch: LogEpoch) {
     batch[LEADER_EPOCH..LEADER_EPOCH + 4].copy_from_slice(&leader_epoch.0.to_be_bytes());
 }
 
-/// [`stamp`] on shared bytes: in place if no one else holds them, else on a copy.
+/// Like [`stamp`], for shared bytes. Modifies them in place if they are uniquely owned, and copies them otherwise.
 ///
 /// # Panics
-/// As [`stamp`].
+/// If `batch` is shorter than a header.
 #[must_use]
 pub fn stamped(batch: Bytes, base_offset: Offset, leader_epoch: LogEpoch) -> Bytes {
     let mut batch = batch.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));

@@ -1,16 +1,16 @@
-//! The trace that an event belongs to, as its headers carry it: W3C Trace Context (https://www.w3.org/TR/trace-context/).
+//! Parses and formats the W3C Trace Context in an event's headers (https://www.w3.org/TR/trace-context/).
 
 use std::fmt;
 use std::str::FromStr;
 
-/// The header that names the trace.
+/// The header that identifies the trace and the parent span.
 pub const TRACEPARENT: &str = "traceparent";
-/// The header with what tracing systems add to it.
+/// The header with vendor-specific trace data.
 pub const TRACESTATE: &str = "tracestate";
 
-/// The bit of the flags that says that the trace is recorded.
+/// The flag bit that marks a trace as sampled.
 const SAMPLED: u8 = 1;
-/// `00-` and the two ids with the flags after them.
+/// The length of a version 00 value: the version, the two ids and the flags.
 const LENGTH: usize = 55;
 
 /// A parsed W3C `traceparent` header, which identifies the span that produced an event.
@@ -50,7 +50,7 @@ impl FromStr for TraceContext {
         let (Some(version), Some(trace), Some(span), Some(flags)) = (version, trace, span, flags) else {
             return Err(NoTraceContext);
         };
-        // Later versions may say more behind the flags; 255 is none.
+        // Later versions may append fields after the flags. Version `ff` is invalid.
         if version == "ff" || version == "00" && text.len() != LENGTH {
             return Err(NoTraceContext);
         }

@@ -1,7 +1,8 @@
-//! Batches of Kafka's transactions: those with their events, and the markers that end one in a lane.
+//! Batches of Kafka transactions: event batches, and the markers that end a transaction in a lane.
 //!
-//! A marker is a control batch of one record, whose key is version i16 ‖ kind i16 (0 aborted, 1 committed) and whose value is version i16 ‖ i32. Where
-//! Kafka has its coordinator's epoch in that, we have the transaction's number.
+//! A marker is a control batch with one record. Its key is version i16 ‖ kind i16 (0 aborted, 1 committed), and its
+//! value is version i16 ‖ i32. Kafka stores the coordinator's epoch in that i32; Meridian stores the transaction's
+//! number.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
@@ -9,30 +10,31 @@ use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 use crate::layout::{ATTRIBUTES, BASE_SEQUENCE, CONTROL, CRC, TRANSACTIONAL};
 use crate::{BatchBuilder, BatchError, BatchView, Codec, Event, Producer, Sequence};
 
-/// Where in a marker's record its kind is, and its number: all lengths before them take one byte.
+/// The byte offsets of the kind and the number in a marker's record. They are fixed because every preceding length
+/// takes one byte.
 const KIND_AT: usize = 7;
 const NUMBER_AT: usize = 12;
 
-/// Ends a producer's transaction in a lane.
+/// A control record that ends a producer's transaction in a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marker {
-    /// Whose.
     pub producer: ProducerId,
-    /// In which epoch.
     pub epoch: ProducerEpoch,
-    /// Otherwise it is aborted.
+    /// True for a commit, false for an abort.
     pub is_committed: bool,
-    /// Which of the producer's transactions, so that a marker that comes twice does not end the next one. 0: whichever is open.
+    /// The producer's transaction number, so that a duplicate marker does not end the next transaction. 0 means
+    /// whichever is open.
     pub number: i32,
-    /// It is the first batch of its epoch, so the lane takes no more of the one before. Otherwise it has no sequence.
+    /// Whether the marker is the first batch of its epoch, so that the lane rejects the previous epoch. Otherwise it
+    /// has no sequence.
     pub fences: bool,
 }
 
 impl Marker {
-    /// Its batch.
+    /// Encodes the marker as a control batch.
     ///
     /// # Errors
-    /// The producer or the time is none.
+    /// Fails if the producer or the timestamp is invalid.
     pub fn batch(&self, timestamp: Timestamp) -> Result<Bytes, BatchError> {
         let (mut key, mut value) = (vec![0; 2], vec![0; 2]);
         key.put_i16(self.is_committed.into());
@@ -52,7 +54,7 @@ impl Marker {
         Ok(with_attributes(batch, TRANSACTIONAL | CONTROL))
     }
 
-    /// The inverse; none: the batch is no marker.
+    /// Decodes a marker. `None` if the batch is not one.
     pub fn of(batch: &BatchView<'_>) -> Option<Self> {
         let record = Some(batch.records()).filter(|_| batch.is_control())?;
         Some(Self {
@@ -65,7 +67,8 @@ impl Marker {
     }
 }
 
-/// A stored batch as it would be outside of a transaction: so [`decode`](crate::decode) takes it, and so do clients that know of none.
+/// Clears the transactional flag of a stored batch, so that [`decode`](crate::decode) and clients without transaction
+/// support accept it.
 #[must_use]
 pub fn outside_transaction(batch: Bytes) -> Bytes {
     match BatchView::new(&batch).ok().filter(BatchView::is_transactional).map(|view| view.attributes()) {
@@ -74,7 +77,7 @@ pub fn outside_transaction(batch: Bytes) -> Bytes {
     }
 }
 
-/// The inverse, as a transactional producer would have made it.
+/// Sets the transactional flag, as a transactional producer would. The inverse of [`outside_transaction`].
 #[must_use]
 pub fn within_transaction(batch: Bytes) -> Bytes {
     match BatchView::new(&batch).map(|view| view.attributes()) {

@@ -1,4 +1,4 @@
-//! The walk that a gateway does before it stores a batch.
+//! Validates a batch before a gateway stores it.
 
 use std::borrow::Cow;
 
@@ -10,47 +10,48 @@ use crate::layout::{ATTRIBUTES, CRC, MAX_TIMESTAMP};
 use crate::walk::Walk;
 use crate::{BatchError, BatchView, Codec, Limits, Producer, Sequence};
 
-/// What a batch holds, every part of it checked.
+/// A summary of a fully validated batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchInfo {
-    /// How many events; at least one.
+    /// The number of events. At least 1.
     pub events: u32,
-    /// Its idempotent producer, if it has one.
+    /// The batch's idempotent producer, if any.
     pub producer: Option<Producer>,
-    /// The latest timestamp of its events.
+    /// The latest timestamp of the batch's events.
     pub max_timestamp: Timestamp,
-    /// How its records are compressed.
+    /// The compression codec of the records.
     pub codec: Codec,
-    /// How large its records are when they are not, in bytes.
+    /// The uncompressed size of the records, in bytes.
     pub uncompressed_bytes: usize,
 }
 
-/// Checks everything that a batch says about itself: its length, format, CRC, attributes, producer, count, and each
-/// record's place, lengths, size and time. Takes at most [`Limits::uncompressed_bytes`] of memory for the records,
-/// and as much again inside the decoder.
+/// Validates a batch's length, format, CRC, attributes, producer and count, and each record's offset, lengths, size and
+/// timestamp. Uses at most [`Limits::uncompressed_bytes`] of memory for the records, and as much again inside the
+/// decoder.
 ///
-/// maxTimestamp must be the latest of the events' timestamps, which retention and lookups by time believe: see [`accept`].
+/// `maxTimestamp` must equal the latest event timestamp, because retention and lookups by time rely on it. See
+/// [`accept`].
 ///
 /// # Errors
-/// [`BatchError`], for the first thing that is wrong.
+/// [`BatchError`] for the first problem found.
 pub fn validate(bytes: &[u8], limits: &Limits) -> Result<BatchInfo, BatchError> {
     let view = BatchView::new(bytes)?;
     open(&view, limits).map(|(info, _)| info)
 }
 
-/// [`validate`] for what a producer sends. As Kafka's broker does, it writes the maxTimestamp itself where that is absent or wrong:
-/// some clients leave it out. From then on nobody touches a byte that the CRC covers.
+/// Validates a batch from a producer. Like Kafka's broker, it corrects a missing or wrong `maxTimestamp`, which some
+/// clients omit. After this, no byte that the CRC covers is modified.
 ///
 /// # Errors
-/// As [`validate`], but for that.
+/// As for [`validate`], except for `maxTimestamp`.
 pub fn accept(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), BatchError> {
     accept_as(batch, limits, false)
 }
 
-/// The same of a batch that may be part of a transaction.
+/// Like [`accept`], but also allows a transactional batch.
 ///
 /// # Errors
-/// As [`accept`].
+/// As for [`accept`].
 pub fn accept_in_transaction(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), BatchError> {
     accept_as(batch, limits, true)
 }
@@ -58,7 +59,7 @@ pub fn accept_in_transaction(batch: Bytes, limits: &Limits) -> Result<(Bytes, Ba
 fn accept_as(batch: Bytes, limits: &Limits, in_transaction: bool) -> Result<(Bytes, BatchInfo), BatchError> {
     let view = BatchView::new(&batch)?;
     let (info, _) = walk(&view, limits, in_transaction)?;
-    // It was found to be a time.
+    // The timestamp was validated, so the cast is lossless.
     let latest = info.max_timestamp.0 as i64;
     if view.max_timestamp() == latest {
         return Ok((batch, info));
@@ -70,7 +71,7 @@ fn accept_as(batch: Bytes, limits: &Limits, in_transaction: bool) -> Result<(Byt
     Ok((batch.freeze(), info))
 }
 
-/// Validates a batch, and keeps its records.
+/// Validates a batch and returns its uncompressed records too.
 pub(crate) fn open<'a>(
     view: &BatchView<'a>,
     limits: &Limits,
@@ -80,7 +81,7 @@ pub(crate) fn open<'a>(
     if stored == computed { Ok((info, records)) } else { Err(BatchError::MaxTimestamp { stored, computed }) }
 }
 
-/// All but the maxTimestamp.
+/// Validates everything except `maxTimestamp`.
 fn walk<'a>(
     view: &BatchView<'a>,
     limits: &Limits,
@@ -116,7 +117,8 @@ fn walk<'a>(
 fn producer(view: &BatchView<'_>) -> Result<Option<Producer>, BatchError> {
     let (id, epoch, sequence) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
     match (id.0, epoch.0, Sequence::new(sequence)) {
-        // As in Kafka's broker, whatever else is said: clients write epoch 0, or count their events all the same.
+        // Like Kafka's broker, ignore the epoch and sequence if the id is -1. Some clients still write epoch 0 or
+        // sequence numbers.
         (-1, ..) if !view.is_transactional() => Ok(None),
         (0.., 0.., Some(sequence)) => Ok(Some(Producer { id, epoch, sequence })),
         _ => Err(BatchError::Producer { id: id.0, epoch: epoch.0, sequence }),

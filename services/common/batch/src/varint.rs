@@ -1,18 +1,18 @@
 //! Zigzag LEB128, as in protobuf's `sint32` and `sint64`, and in Kafka's records.
 
-/// Why a variable-length integer could not be read.
+/// An error from reading a variable-length integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VarintError {
-    /// The bytes end within it.
+    /// The input ends inside the integer.
     CutShort,
-    /// It is longer, or larger, than its type.
+    /// The integer is too long or too large for its type.
     Overflow,
 }
 
-/// Reads an unsigned integer of at most `bits` bits, and moves `from` past it.
+/// Reads an unsigned integer of at most `bits` bits, and advances `input` past it.
 #[inline]
 fn read(from: &mut &[u8], bits: u32) -> Result<u64, VarintError> {
-    // Most are of one byte.
+    // Fast path: most values fit in one byte.
     if let Some((&byte, rest)) = from.split_first()
         && byte < 0x80
     {
@@ -28,7 +28,7 @@ fn read_longer(from: &mut &[u8], bits: u32) -> Result<u64, VarintError> {
     loop {
         let (&byte, rest) = from.split_first().ok_or(VarintError::CutShort)?;
         let low = u64::from(byte & 0x7f);
-        // The last byte has room for only some of its bits.
+        // Only some bits of the last byte may be set.
         if shift + 7 > bits && low >> (bits - shift) != 0 {
             return Err(VarintError::Overflow);
         }
@@ -44,13 +44,13 @@ fn read_longer(from: &mut &[u8], bits: u32) -> Result<u64, VarintError> {
     }
 }
 
-/// Reads a `varint`, and moves `from` past it. What Kafka reads is read: longer forms than needed are no error.
+/// Reads a `varint` and advances `input` past it. Like Kafka, this accepts encodings that are longer than necessary.
 pub(crate) fn read_i32(from: &mut &[u8]) -> Result<i32, VarintError> {
     let zigzag = read(from, 32)? as u32;
     Ok((zigzag >> 1) as i32 ^ -((zigzag & 1) as i32))
 }
 
-/// Reads a `varlong`, and moves `from` past it.
+/// Reads a `varlong` and advances `input` past it.
 pub(crate) fn read_i64(from: &mut &[u8]) -> Result<i64, VarintError> {
     let zigzag = read(from, 64)?;
     Ok((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
@@ -60,7 +60,7 @@ const fn zigzag(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)) as u64
 }
 
-/// Writes a `varint` or a `varlong`: where both can hold the value their bytes are the same.
+/// Writes a `varint` or `varlong`. A value that fits both has the same encoding in each.
 pub(crate) fn write(to: &mut Vec<u8>, value: i64) {
     let mut rest = zigzag(value);
     while rest >= 0x80 {
@@ -70,7 +70,7 @@ pub(crate) fn write(to: &mut Vec<u8>, value: i64) {
     to.push(rest as u8);
 }
 
-/// How many bytes [`write`] takes.
+/// Returns the number of bytes that [`write`] writes.
 pub(crate) const fn size(value: i64) -> usize {
     let bits = 64 - (zigzag(value) | 1).leading_zeros() as usize;
     bits.div_ceil(7)

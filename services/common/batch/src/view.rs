@@ -1,12 +1,12 @@
-//! The header of a batch, read in place.
+//! A zero-copy view of a batch header.
 
 use meridian_types::{LogEpoch, Offset, ProducerEpoch, ProducerId};
 
 use crate::layout::{self, HEADER_BYTES, MAGIC_V2};
 use crate::{BatchError, Codec, Limits};
 
-/// One batch: its header's fields as they are, and its records as bytes. That the length is exact and the magic right
-/// was checked; nothing else was. For that there is [`validate`](crate::validate).
+/// Gives access to a batch's raw header fields and record bytes. Only the length and the magic are checked; use
+/// [`validate`](crate::validate) for the rest.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchView<'a> {
     header: &'a [u8; HEADER_BYTES],
@@ -14,7 +14,7 @@ pub struct BatchView<'a> {
 }
 
 impl<'a> BatchView<'a> {
-    /// Reads bytes that are exactly one batch.
+    /// Wraps `bytes`, which must be exactly one batch.
     ///
     /// # Errors
     /// [`BatchError::CutShort`], [`BatchError::Length`] or [`BatchError::Magic`].
@@ -37,103 +37,96 @@ impl<'a> BatchView<'a> {
         field
     }
 
-    /// baseOffset, the offset of the first event. Negative ones, which [`validate`](crate::validate) refuses, come
-    /// out above 2⁶³.
+    /// Returns the offset of the first event. A negative value, which [`validate`](crate::validate) rejects, appears as
+    /// 2⁶³ or more.
     pub fn base_offset(&self) -> Offset {
         Offset(u64::from_be_bytes(self.at(layout::BASE_OFFSET)))
     }
 
-    /// batchLength: what follows it, in bytes.
+    /// Returns the number of bytes that follow the `batchLength` field.
     pub fn batch_length(&self) -> i32 {
         i32::from_be_bytes(self.at(layout::BATCH_LENGTH))
     }
 
-    /// partitionLeaderEpoch.
     pub fn partition_leader_epoch(&self) -> LogEpoch {
         LogEpoch(u32::from_be_bytes(self.at(layout::LEADER_EPOCH)))
     }
 
-    /// magic.
     pub fn magic(&self) -> u8 {
         self.header[layout::MAGIC]
     }
 
-    /// crc, as the header says it.
+    /// Returns the CRC stored in the header.
     pub fn crc(&self) -> u32 {
         u32::from_be_bytes(self.at(layout::CRC))
     }
 
-    /// The CRC-32C of the bytes that it covers.
+    /// Computes the CRC-32C of the bytes that the stored CRC covers.
     pub fn computed_crc(&self) -> u32 {
         crc32c::crc32c(&self.bytes[layout::ATTRIBUTES..])
     }
 
-    /// attributes, all bits.
     pub fn attributes(&self) -> i16 {
         i16::from_be_bytes(self.at(layout::ATTRIBUTES))
     }
 
-    /// The codec of the records; none if there is no codec with its number.
+    /// Returns the codec of the records, or `None` if its id is unknown.
     pub fn codec(&self) -> Option<Codec> {
         Codec::from_id((self.attributes() & layout::CODEC_MASK) as u8)
     }
 
-    /// Whether timestamps are the log's and not the producer's.
+    /// Whether the timestamps were assigned by the broker rather than the producer.
     pub fn is_log_append_time(&self) -> bool {
         self.attributes() & layout::LOG_APPEND_TIME != 0
     }
 
-    /// Whether it is part of a transaction.
     pub fn is_transactional(&self) -> bool {
         self.attributes() & layout::TRANSACTIONAL != 0
     }
 
-    /// Whether it holds markers and not events.
+    /// Whether the batch holds transaction markers rather than events.
     pub fn is_control(&self) -> bool {
         self.attributes() & layout::CONTROL != 0
     }
 
-    /// lastOffsetDelta.
     pub fn last_offset_delta(&self) -> i32 {
         i32::from_be_bytes(self.at(layout::LAST_OFFSET_DELTA))
     }
 
-    /// baseTimestamp, in milliseconds since 1970.
+    /// Returns `baseTimestamp` in Unix milliseconds.
     pub fn base_timestamp(&self) -> i64 {
         i64::from_be_bytes(self.at(layout::BASE_TIMESTAMP))
     }
 
-    /// maxTimestamp, in milliseconds since 1970.
+    /// Returns `maxTimestamp` in Unix milliseconds.
     pub fn max_timestamp(&self) -> i64 {
         i64::from_be_bytes(self.at(layout::MAX_TIMESTAMP))
     }
 
-    /// producerId.
     pub fn producer_id(&self) -> ProducerId {
         ProducerId(i64::from_be_bytes(self.at(layout::PRODUCER_ID)))
     }
 
-    /// producerEpoch.
     pub fn producer_epoch(&self) -> ProducerEpoch {
         ProducerEpoch(i16::from_be_bytes(self.at(layout::PRODUCER_EPOCH)))
     }
 
-    /// baseSequence; −1 without an idempotent producer.
+    /// Returns `baseSequence`, which is −1 without an idempotent producer.
     pub fn base_sequence(&self) -> i32 {
         i32::from_be_bytes(self.at(layout::BASE_SEQUENCE))
     }
 
-    /// recordsCount, as the header says it.
+    /// Returns the record count declared in the header.
     pub fn records_count(&self) -> i32 {
         i32::from_be_bytes(self.at(layout::RECORDS_COUNT))
     }
 
-    /// The records as they are, compressed or not.
+    /// Returns the raw record bytes, which may be compressed.
     pub fn records(&self) -> &'a [u8] {
         &self.bytes[HEADER_BYTES..]
     }
 
-    /// Checks all that can be checked before the records are decompressed. `in_transaction`: it may be part of one.
+    /// Runs all checks that do not need the records decompressed. `in_transaction` allows a transactional batch.
     pub(crate) fn check(&self, limits: &Limits, in_transaction: bool) -> Result<Checked, BatchError> {
         if self.bytes.len() > limits.batch_bytes {
             return Err(BatchError::TooLarge { bytes: self.bytes.len(), limit: limits.batch_bytes });
@@ -151,7 +144,7 @@ impl<'a> BatchView<'a> {
         if self.last_offset_delta() != count - 1 {
             return Err(BatchError::LastOffsetDelta { delta: self.last_offset_delta(), events });
         }
-        // The last offset must be one too, or reading it would overflow.
+        // The last offset must be valid too, or computing it would overflow.
         let base_offset = i64::from_be_bytes(self.at(layout::BASE_OFFSET));
         if base_offset < 0 || base_offset.checked_add(i64::from(count)).is_none() {
             return Err(BatchError::BaseOffset(base_offset));
@@ -180,7 +173,7 @@ impl<'a> BatchView<'a> {
     }
 }
 
-/// What [`BatchView::check`] found.
+/// The header values that [`BatchView::check`] validated.
 pub(crate) struct Checked {
     pub(crate) codec: Codec,
     pub(crate) events: u32,

@@ -1,9 +1,9 @@
-//! The records of a batch, one after the other, with every length checked before it is believed.
+//! Reads the records of a batch in sequence, checking every length before using it.
 
 use crate::varint::{self, VarintError};
 use crate::{BatchError, Limits, MAX_TIMESTAMP, RecordFault};
 
-/// One record, in place.
+/// A record that borrows its key and value from the batch.
 #[derive(Debug)]
 pub(crate) struct RawRecord<'a> {
     pub(crate) offset_delta: i32,
@@ -12,33 +12,33 @@ pub(crate) struct RawRecord<'a> {
     pub(crate) value: Option<&'a [u8]>,
 }
 
-/// Where a walk over uncompressed records is.
+/// A cursor over uncompressed records.
 #[derive(Clone, Debug)]
 pub(crate) struct Walk<'a> {
     rest: &'a [u8],
     index: u32,
     base_timestamp: i64,
-    /// Offsets may have holes, and times be none.
+    /// Whether to tolerate offset gaps and invalid timestamps, as in a Kafka broker's batches.
     is_foreign: bool,
 }
 
 impl<'a> Walk<'a> {
-    /// Before record `index`, which begins at `records`. `base_timestamp` is a time.
+    /// Starts at record `index`, which is at the start of `records`. `base_timestamp` must be valid.
     pub(crate) fn new(records: &'a [u8], index: u32, base_timestamp: i64) -> Self {
         Self { rest: records, index, base_timestamp, is_foreign: false }
     }
 
-    /// Before the first record of a batch that a Kafka broker has stored.
+    /// Starts at the first record of a batch stored by a Kafka broker.
     pub(crate) fn foreign(records: &'a [u8], base_timestamp: i64) -> Self {
         Self { rest: records, index: 0, base_timestamp, is_foreign: true }
     }
 
-    /// What has not been walked yet.
+    /// Returns the unread bytes.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// Reads the next record, and calls `header` with each of its headers. Allocates nothing.
+    /// Reads the next record, and calls `on_header` with each of its headers. Does not allocate.
     pub(crate) fn next(
         &mut self,
         limits: &Limits,
@@ -93,7 +93,7 @@ impl<'a> Walk<'a> {
     }
 }
 
-/// The bytes that are left of a record.
+/// The unread bytes of a record.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -114,7 +114,7 @@ impl<'a> Fields<'a> {
             .ok_or(RecordFault::Timestamp(i128::from(base) + i128::from(delta)))
     }
 
-    /// A length or count that may not be null.
+    /// Reads a length or count that must not be null.
     fn length(&mut self, field: &'static str) -> Result<usize, RecordFault> {
         let length = self.varint(field)?;
         usize::try_from(length).map_err(|_| RecordFault::Negative { field, length })
@@ -128,7 +128,7 @@ impl<'a> Fields<'a> {
         Ok(taken)
     }
 
-    /// Bytes behind their length, of which −1 means null.
+    /// Reads length-prefixed bytes. A length of −1 means null.
     fn nullable(&mut self, field: &'static str) -> Result<Option<&'a [u8]>, RecordFault> {
         match self.varint(field)? {
             -1 => Ok(None),

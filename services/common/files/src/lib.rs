@@ -1,7 +1,5 @@
-//! Small files, written whole or not at all, and read however an editor has saved them: configurations, certificates, and keys that
-//! nobody else can ever read.
-//!
-//! Flows in: a path, and what is to be there. Flows out: the file, in one step. Must never know what it holds.
+//! Writes small files atomically and reads them in the encodings that editors use. Used for configuration, certificates
+//! and private keys, without knowing their formats.
 
 mod private;
 mod rocks_logs;
@@ -13,27 +11,27 @@ use std::path::Path;
 pub use private::exposed_mode;
 pub use rocks_logs::endless_rocks_log;
 
-/// Who can read a file.
+/// The permissions of a written file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readers {
-    /// Its user alone, at any moment.
+    /// Only the owner can read the file, at every moment.
     Owner,
-    /// Whomever the system lets by default.
+    /// The system's default permissions.
     All,
 }
 
-/// What a file says, as text.
+/// Reads a file as text.
 ///
 /// # Errors
-/// The disk's, or see [`text`].
+/// Fails on an I/O error, or as [`decode_text`] does.
 pub fn read_text(path: &Path) -> io::Result<String> {
     text(&fs::read(path)?)
 }
 
-/// Bytes as text: UTF-8, or UTF-16 as PowerShell's `>` writes it, with the mark that Windows' editors put first or without.
+/// Decodes UTF-8, or UTF-16 as PowerShell's `>` writes it, with or without a byte order mark.
 ///
 /// # Errors
-/// They are neither.
+/// Fails if the bytes are in neither encoding.
 pub fn text(bytes: &[u8]) -> io::Result<String> {
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
@@ -51,15 +49,15 @@ pub fn text(bytes: &[u8]) -> io::Result<String> {
     })
 }
 
-/// Writes `bytes` under another name, syncs, renames, syncs the folder: a reader, and a start after a crash, finds the
-/// old file or the new one.
+/// Replaces a file atomically: writes a temporary file, syncs it, renames it and syncs the directory. Readers see
+/// either the old or the new file, even after a crash.
 ///
 /// # Errors
-/// The disk's.
+/// Any I/O error.
 pub fn replace(path: &Path, bytes: &[u8], readers: Readers) -> io::Result<()> {
     let mut part = path.as_os_str().to_owned();
     part.push(".part");
-    // What a crash has left may be open to others.
+    // Remove a temporary file left by a crash, because others may be able to read it.
     match fs::remove_file(&part) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -80,14 +78,14 @@ pub fn replace(path: &Path, bytes: &[u8], readers: Readers) -> io::Result<()> {
     sync_folder_of(path)
 }
 
-/// A new name is on the disk once its folder is.
+/// Syncs the parent directory, which makes a rename durable.
 #[cfg(unix)]
 fn sync_folder_of(path: &Path) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     fs::File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-/// Other systems open no folders.
+/// Other systems cannot open directories, so there is nothing to sync.
 #[cfg(not(unix))]
 fn sync_folder_of(_: &Path) -> io::Result<()> {
     Ok(())
@@ -128,7 +126,7 @@ mod tests {
     fn nobody_else_ever_reads_what_is_its_owners() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("key");
-        // As a crash leaves it, or somebody who waits for a secret.
+        // A temporary file left by a crash, or planted by an attacker to capture the secret.
         let part = folder.path().join("key.part");
         fs::write(&part, "older").unwrap();
         fs::set_permissions(&part, fs::Permissions::from_mode(0o666)).unwrap();

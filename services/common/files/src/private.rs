@@ -4,13 +4,15 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-/// The permission bits of `file`, which was opened at `path`, if they expose it to other users. `None`: it may hold a secret.
+/// Returns the permission bits of `file`, which was opened at `path`, if they expose it to other users. `None` if it is
+/// safe for a secret.
 ///
-/// Only the owner may have access, with two exceptions. The group may read a file that root owns, as with Debian's `ssl-cert` and
-/// Kubernetes' `fsGroup`. Anyone may read a file in a Kubernetes Secret volume, because only the pod's containers can reach it.
+/// Only the owner may have access, with two exceptions. The group may read a file that root owns, as with Debian's
+/// `ssl-cert` and Kubernetes' `fsGroup`. Anyone may read a file in a Kubernetes Secret volume, because only the pod's
+/// containers can reach it.
 ///
 /// # Errors
-/// The file's metadata cannot be read.
+/// Fails if the file's metadata cannot be read.
 #[cfg(unix)]
 pub fn exposed_mode(file: &File, path: &Path) -> io::Result<Option<u32>> {
     use std::os::unix::fs::MetadataExt as _;
@@ -30,7 +32,8 @@ pub fn exposed_mode(_: &File, _: &Path) -> io::Result<Option<u32>> {
     Ok(None)
 }
 
-/// The kubelet writes a volume's files into a folder `..TIMESTAMP`, beside a link `..data` that points to the current one.
+/// The kubelet writes a volume's files into a directory `..TIMESTAMP`, next to a link `..data` that points to the
+/// current one.
 #[cfg(unix)]
 fn is_in_kubernetes_volume(path: &Path) -> bool {
     let is_payload = |folder: &Path| {

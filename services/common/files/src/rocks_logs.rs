@@ -1,18 +1,20 @@
-//! Whether RocksDB's own logs in a folder can be read to their ends: its write-ahead logs, and the manifest. One flipped bit makes a record look like
-//! one of a file that is used again, which these never are. RocksDB 11.8 then reads that record again and again, and never opens.
+//! Detects write-ahead logs and manifests that would make RocksDB hang on open.
+//!
+//! One flipped bit can make a record look like one from a recycled log file, which Meridian never uses. RocksDB 11.8
+//! then rereads that record for ever.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 const BLOCK: usize = 32 * 1024;
 const HEADER: usize = 7;
-/// The types of records of files that are used again.
+/// The record types that only occur in recycled log files.
 const OF_REUSED_FILES: [u8; 6] = [5, 6, 7, 8, 11, 131];
 
-/// The first log of a folder with such a record.
+/// Returns the first log in `dir` that contains a recyclable record.
 ///
 /// # Errors
-/// The folder or a log in it cannot be read.
+/// Fails if the directory or a log in it cannot be read.
 pub fn endless_rocks_log(folder: &Path) -> io::Result<Option<PathBuf>> {
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
@@ -23,7 +25,7 @@ pub fn endless_rocks_log(folder: &Path) -> io::Result<Option<PathBuf>> {
         match fs::read(&path) {
             Ok(log) if log.chunks(BLOCK).any(is_endless) => return Ok(Some(path)),
             Ok(_) => {}
-            // The process that writes there is done with it.
+            // The running process has deleted the log in the meantime.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -31,7 +33,7 @@ pub fn endless_rocks_log(folder: &Path) -> io::Result<Option<PathBuf>> {
     Ok(None)
 }
 
-/// Walks a block as RocksDB does, which leaves out the rest behind what makes no sense.
+/// Scans a block as RocksDB does, skipping the rest after an invalid record.
 fn is_endless(mut block: &[u8]) -> bool {
     while let Some(&[_, _, _, _, low, high, kind]) = block.first_chunk::<HEADER>() {
         if OF_REUSED_FILES.contains(&kind) {
@@ -65,7 +67,7 @@ mod tests {
         write("000008.log", &[&whole[..], &whole[..20]].concat());
         write("000009.sst", &record(5, b""));
         assert_eq!(endless_rocks_log(folder.path()).unwrap(), None);
-        // In its second block, and as a whole record that one bit has changed.
+        // Put the damage in the second block, as a complete record with one flipped type bit.
         let rest = BLOCK - whole.len() - HEADER;
         let blocks = [&whole[..], &record(1, &vec![0; rest]), &whole, &record(1 ^ 4, b"abc")].concat();
         write("000010.log", &blocks);

@@ -1,4 +1,4 @@
-//! A CA of one's own, for labs and for who has no other.
+//! A simple certificate authority, for test setups and for users who have no other CA.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -19,55 +19,51 @@ use crate::files::{self, TlsFiles};
 use crate::names::CertificateNames;
 use crate::node_name::NodeName;
 
-/// Clocks may differ by so much.
+/// Certificates are backdated by this much to tolerate clock skew.
 const BEFORE: Duration = Duration::from_secs(5 * 60);
-/// Lists are replaced when somebody is added, not by the clock.
+/// Revocation lists are replaced when a certificate is added, so they effectively never expire.
 const LIST_FOR: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// From when until when a certificate is good.
+/// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// From when on.
     pub from: SystemTime,
-    /// Until when.
     pub until: SystemTime,
 }
 
 impl Validity {
-    /// From now on, for so long.
+    /// Returns a period that starts now, allowing for clock skew, and lasts for `lifetime`.
     pub fn lasting(span: Duration) -> Self {
         let now = SystemTime::now();
         Self { from: now - BEFORE, until: now + span }
     }
 }
 
-/// Whom a certificate is for.
+/// The subject of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// A node: what it shows to other nodes, whether they call or are called.
+    /// A node, which presents the certificate to other nodes as both client and server.
     Node(NodeName),
-    /// A server: the client and admin listeners of nodes, by the hosts and IP addresses at which they are dialled.
+    /// The client and admin listeners of nodes, identified by their host names and IP addresses.
     Server(Vec<String>),
-    /// A person, as `ada@example.com`.
+    /// A user, such as `ada@example.com`.
     User(String),
-    /// A program, as `billing`.
+    /// An application, such as `billing`.
     Service(String),
 }
 
 /// A certificate and its key, in PEM form.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Issued {
-    /// The certificate.
     pub certificate: String,
-    /// The private key.
     pub key: String,
 }
 
 impl Issued {
-    /// Writes `NAME.crt`, and `NAME.key` that only its owner can read. Each file changes in one step.
+    /// Writes `NAME.crt`, and `NAME.key` that only its owner can read. Each file is replaced atomically.
     ///
     /// # Errors
-    /// What the system says.
+    /// Fails if a file cannot be written.
     pub fn write(&self, folder: &Path, name: &str) -> Result<TlsFiles, TlsError> {
         let (certificate, key) = (folder.join(format!("{name}.crt")), folder.join(format!("{name}.key")));
         for (file, text, readers) in
@@ -80,7 +76,7 @@ impl Issued {
     }
 }
 
-/// A CA. Its key signs certificates for anybody: keep it where no node runs.
+/// A certificate authority. Its key can sign a certificate for anyone, so keep it off the nodes.
 pub struct Authority {
     certificate: String,
     issuer: Issuer<'static, KeyPair>,
@@ -102,10 +98,10 @@ fn params(name: &str, validity: Validity) -> CertificateParams {
 }
 
 impl Authority {
-    /// Makes a CA whose SPIFFE IDs are of `trust_domain`, a name like `example.com`.
+    /// Creates a CA that issues SPIFFE IDs in `trust_domain`, such as `example.com`.
     ///
     /// # Errors
-    /// The trust domain is none.
+    /// Fails if the trust domain is invalid.
     pub fn new(trust_domain: &str, validity: Validity) -> Result<Self, TlsError> {
         let is_fine = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-_".contains(&byte);
         if trust_domain.is_empty() || !trust_domain.bytes().all(is_fine) {
@@ -114,7 +110,8 @@ impl Authority {
             )));
         }
         let key = KeyPair::generate().map_err(failed)?;
-        // Two CAs of one name are taken for each other: a list of one would be held against certificates of the other.
+        // Make the name unique. CAs with the same name are confused, so one's revocation list would be applied to the
+        // other's certificates.
         let mark: String = key.public_key_raw().iter().skip(1).take(4).map(|b| format!("{b:02x}")).collect();
         let mut params = params(&format!("Meridian CA {mark}"), validity);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -125,10 +122,10 @@ impl Authority {
         Ok(Self { certificate, issuer, trust_domain: trust_domain.to_owned(), validity })
     }
 
-    /// Reads the files of a CA that was made here.
+    /// Loads a CA that Meridian created.
     ///
     /// # Errors
-    /// A file is missing, open to others, no good, or no CA's.
+    /// Fails if a file is missing, accessible to other users, invalid, or not that of a CA.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
         let malformed = |file: &Path, why: String| TlsError::Malformed { file: file.to_owned(), why };
         let text = files::read(certificate)?;
@@ -161,20 +158,20 @@ impl Authority {
         })
     }
 
-    /// Its own certificate, which those that are to trust it need, and its key, in PEM form.
+    /// Returns the CA's own certificate and key in PEM form.
     pub fn issued(&self) -> Issued {
         Issued { certificate: self.certificate.clone(), key: self.issuer.key().serialize_pem() }
     }
 
-    /// From when until when it is good, and whatever it signs with it.
+    /// Returns the CA's validity period, which also bounds the certificates that it signs.
     pub fn validity(&self) -> Validity {
         self.validity
     }
 
-    /// Signs a certificate for `subject`, with a new key. It ends with the CA at the latest.
+    /// Issues a certificate for `subject` with a new key. It expires no later than the CA.
     ///
     /// # Errors
-    /// The CA has expired, or is not valid yet; a name that no certificate can carry.
+    /// Fails if the CA is expired or not yet valid, or if a name is invalid for a certificate.
     pub fn issue(&self, subject: &Subject, validity: Validity) -> Result<Issued, TlsError> {
         use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
         let (Validity { from, until }, now) = (self.validity, SystemTime::now());
@@ -214,10 +211,10 @@ impl Authority {
         Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 
-    /// Whether a revocation list has a certificate.
+    /// Whether a revocation list contains a certificate.
     ///
     /// # Errors
-    /// It is no such list.
+    /// Fails if `list` is not a valid revocation list.
     pub fn has_revoked(list: &str, certificate: &CertificateNames) -> Result<bool, TlsError> {
         Ok(Revoked::read(list)?.all.iter().any(|(serial, _)| *serial == certificate.serial))
     }
@@ -236,10 +233,10 @@ impl Authority {
         Ok(theirs.issuer().as_raw() == own.subject().as_raw())
     }
 
-    /// The list of what is revoked, in PEM form: what `before` has, and `revoked`.
+    /// Returns a PEM revocation list with the entries of `previous` plus `revoked`.
     ///
     /// # Errors
-    /// `before` is no such list.
+    /// Fails if `previous` is not a valid revocation list.
     pub fn revocation_list(
         &self,
         before: Option<&str>,
@@ -272,12 +269,12 @@ impl Authority {
     }
 }
 
-/// What a revocation list says.
+/// A parsed revocation list.
 #[derive(Default)]
 struct Revoked {
-    /// Serial numbers, and since when.
+    /// Each revoked serial number with its revocation time.
     all: Vec<(Vec<u8>, OffsetDateTime)>,
-    /// The list's own: each that follows has the next one.
+    /// The CRL number, which increases with each new list.
     number: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Whoever dials with TLS: programs, commands, and nodes.
+//! The client side of TLS, used by applications, commands and nodes.
 
 use std::io;
 use std::sync::Arc;
@@ -19,35 +19,35 @@ use crate::store::{Role, Store};
 use crate::stream::MaybeTlsStream;
 use crate::trust::{Expected, PeerCertificate, Verifier};
 
-/// A dialled connection looks at the files again once the last look is so old.
+/// Before a handshake, the files are checked for changes if the last check is older than this.
 const LOOK_AFTER: Duration = Duration::from_secs(2);
 
-/// How long a server may take to say something, besides the way there and back: one of HTTP/2 speaks first.
+/// How long to wait for the server's first bytes, in addition to the round trip. An HTTP/2 server sends first.
 const HEAR_WITHIN: Duration = Duration::from_millis(100);
 
-/// Who is dialled.
+/// The identity that a server's certificate must prove.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Whom {
-    /// A host's name or IP address, which its certificate must have.
+    /// A host name or IP address.
     Host(String),
-    /// A node, which its certificate must name, wherever it is.
+    /// A specific node, at any address.
     Node(NodeName),
 }
 
-/// A client's side of TLS. Clones share one.
+/// The client side of TLS. Clones share their state.
 #[derive(Clone)]
 pub struct ClientTls {
     store: Arc<Store>,
-    /// What it offers in place of HTTP/2.
+    /// The ALPN protocol to offer instead of HTTP/2.
     protocol: Option<&'static [u8]>,
     scrutiny: Scrutiny,
 }
 
 impl ClientTls {
-    /// Reads the CAs whose servers are trusted (without a file those of the system), and the certificate and key to show, if any.
+    /// Loads the trusted CAs (the system's if no file is given), and the client certificate and key, if any.
     ///
     /// # Errors
-    /// A file is missing, open to others, or no good.
+    /// Fails if a file is missing, accessible to other users, or invalid.
     pub fn read(files: TlsFiles) -> Result<Self, TlsError> {
         Store::read(Role::Client, files).map(|store| Self::sharing(Arc::new(store)))
     }
@@ -56,23 +56,23 @@ impl ClientTls {
         Self { store, protocol: None, scrutiny: Scrutiny::Whole }
     }
 
-    /// The same for servers of HTTP/1.1, as object stores are.
+    /// Offers HTTP/1.1 instead of HTTP/2, for servers such as object stores.
     #[must_use]
     pub fn for_http1(self) -> Self {
         Self { protocol: Some(b"http/1.1"), ..self }
     }
 
-    /// The same for PostgreSQL, whose users choose how much of its certificate is checked.
+    /// Configures the client for PostgreSQL, whose users choose how strictly the certificate is verified.
     #[must_use]
     pub fn for_postgres(self, scrutiny: Scrutiny) -> Self {
         Self { protocol: Some(b"postgresql"), scrutiny, ..self }
     }
 
-    /// Does the handshake with `whom`, over a connection that leads there. Files that have changed are read again before.
+    /// Performs the handshake with `server` over `io`, after reloading any changed files.
     ///
     /// # Errors
-    /// The other side is somebody else, does not speak TLS, or refuses. A server that wants a certificate where there is none says so at the
-    /// first read of the stream.
+    /// Fails if the server has another identity, does not speak TLS, or rejects the handshake. If the server requires a
+    /// client certificate and there is none, the first read fails instead.
     pub async fn connect<IO>(&self, io: IO, whom: &Whom) -> Result<MaybeTlsStream<IO>, TlsError>
     where
         IO: AsyncRead + AsyncWrite + Unpin,
@@ -128,14 +128,14 @@ impl ClientTls {
         let connected = TlsConnector::from(config).connect(name, ReadAhead::new(io)).await;
         let mut stream = connected.map_err(broken)?;
         if store.files.certificate.is_some() {
-            // With TLS 1.3 this side is done before the other has looked at its certificate. Later a refusal would look like any
-            // connection that breaks.
+            // In TLS 1.3 the client finishes before the server has verified its certificate. Wait for a rejection now,
+            // because later it would look like any broken connection.
             let within = 2 * begun.elapsed() + HEAR_WITHIN;
             if let Ok(heard) = timeout(within, stream.fill_buf()).await {
                 heard.map_err(broken)?;
             }
         }
-        // Only what has passed the whole check is looked at again later.
+        // Only fully verified certificates are rechecked later.
         let chain = stream.get_ref().1.peer_certificates().filter(|_| self.scrutiny == Scrutiny::Whole);
         let certificate = chain.and_then(|chain| PeerCertificate::new(chain, expected, trust));
         Ok(MaybeTlsStream::tls(TlsStream::Client(stream), store.clone(), Holder::Server, certificate))

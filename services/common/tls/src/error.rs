@@ -1,4 +1,4 @@
-//! What goes wrong with certificates and connections, each with what to do about it.
+//! Certificate and connection errors. Each message says how to fix the problem.
 
 use std::fmt;
 use std::io;
@@ -12,14 +12,14 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::node_name::NodeName;
 
-/// Whose certificate an error is about.
+/// Identifies the certificate that an error is about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Holder {
-    /// The one that this side shows, from this file.
+    /// The local certificate, loaded from this file.
     Own(PathBuf),
-    /// Who called.
+    /// The remote client's certificate.
     Caller,
-    /// Who was called.
+    /// The remote server's certificate.
     Server,
 }
 
@@ -33,27 +33,24 @@ impl fmt::Display for Holder {
     }
 }
 
-/// What went wrong, and what to do.
+/// A TLS error, with a message that suggests a remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TlsError {
-    /// A file that is not there, or not for this user.
+    /// A file is missing or not readable by this user.
     #[error("cannot read {}: {why}", file.display())]
     Read {
-        /// Which file.
         file: PathBuf,
-        /// What the system says.
+        /// The operating system's error message.
         why: String,
     },
-    /// A file without a certificate.
+    /// A file contains no certificate.
     #[error("{} contains no certificate; a PEM certificate starts with -----BEGIN CERTIFICATE-----", file.display())]
     NoCertificate {
-        /// Which file.
         file: PathBuf,
     },
-    /// A file without a private key.
+    /// A file contains no private key.
     #[error("{} contains no private key; a PEM private key starts with -----BEGIN PRIVATE KEY-----", file.display())]
     NoKey {
-        /// Which file.
         file: PathBuf,
     },
     /// A private key that is protected by a passphrase.
@@ -64,46 +61,42 @@ pub enum TlsError {
         key.display()
     )]
     EncryptedKey {
-        /// The key's file.
         key: PathBuf,
     },
-    /// A file without a revocation list.
+    /// A file contains no revocation list.
     #[error("{} contains no revocation list; a PEM revocation list starts with -----BEGIN X509 CRL-----", file.display())]
     NoRevocationList {
-        /// Which file.
         file: PathBuf,
     },
-    /// A file that is damaged, or of a kind that is not supported.
+    /// A file is damaged or in an unsupported format.
     #[error("{}: {why}", file.display())]
     Malformed {
-        /// Which file.
         file: PathBuf,
-        /// What is wrong.
         why: String,
     },
-    /// A certificate without its key, or the other way round.
+    /// A certificate was given without its key, or a key without its certificate.
     #[error("{} cannot be used alone: specify both a certificate and its private key, or neither", file.display())]
     HalfAPair {
-        /// The half that is there.
+        /// The one file that was given.
         file: PathBuf,
     },
-    /// Nodes without a CA.
+    /// TLS between nodes is configured without a CA.
     #[error(
         "the CA certificate file is missing; specify that file, because nodes use the CA to authenticate \
          each other"
     )]
     NoAuthority,
-    /// Another node's certificate, or nobody's.
+    /// The peer listener's certificate does not name this node.
     #[error("{} is for {name}, but this is {me}; issue a certificate for this node", file.display())]
     NotOwn {
         /// The certificate's file.
         file: PathBuf,
-        /// What the certificate says.
+        /// The name in the certificate.
         name: String,
-        /// This node.
+        /// The local node.
         me: NodeName,
     },
-    /// Two files that do not belong together.
+    /// The private key does not belong to the certificate.
     #[error("{} is not the private key for {}; use the key and certificate that were issued together", key.display(), certificate.display())]
     KeyOfAnother {
         /// The key's file.
@@ -111,7 +104,7 @@ pub enum TlsError {
         /// The certificate's file.
         certificate: PathBuf,
     },
-    /// A private key that is not private.
+    /// Other users can access the private key.
     #[error(
         "private key {} is accessible to other users (mode {mode:04o}); run `chmod 600 {}`",
         key.display(),
@@ -120,54 +113,49 @@ pub enum TlsError {
     KeyIsOpen {
         /// The key's file.
         key: PathBuf,
-        /// Its permissions.
+        /// The file's permission bits.
         mode: u32,
     },
 
-    /// A certificate that was good once.
+    /// A certificate has expired.
     #[error("{holder} expired at {} (the local clock reads {}); renew the certificate, or correct the clock", clock(*expired), clock(*now))]
     Expired {
-        /// Whose.
         holder: Holder,
-        /// When it expired.
         expired: SystemTime,
-        /// This machine's clock.
+        /// The local time.
         now: SystemTime,
     },
-    /// A certificate that will be good.
+    /// A certificate is not valid yet.
     #[error("{holder} is not valid before {} (the local clock reads {}); correct the clock on this machine or on \
      the machine that issued the certificate", clock(*valid_from), clock(*now))]
     NotYetValid {
-        /// Whose.
         holder: Holder,
-        /// When it begins to be valid.
         valid_from: SystemTime,
-        /// This machine's clock.
+        /// The local time.
         now: SystemTime,
     },
-    /// A CA whose word counts for nothing now.
+    /// The CA is expired or not yet valid, so it cannot issue certificates.
     #[error(
         "this CA is valid from {} until {} (the local clock reads {}), so its certificates would be \
          rejected; create a new CA with `meridian pki init --dir DIR`, or correct the clock",
         clock(*from), clock(*until), clock(*now)
     )]
     UselessAuthority {
-        /// When it begins to be valid.
+        /// The start of the CA's validity.
         from: SystemTime,
-        /// When it ends.
+        /// The end of the CA's validity.
         until: SystemTime,
-        /// This machine's clock.
+        /// The local time.
         now: SystemTime,
     },
-    /// A certificate of a CA that is not ours.
+    /// A certificate is signed by an untrusted CA.
     #[error(
         "{holder} is signed by an unknown CA, which is not among {known}. Add the signing CA's \
          certificate to the trusted CAs, or use a certificate from a trusted CA"
     )]
     UnknownAuthority {
-        /// Whose.
         holder: Holder,
-        /// Where the known CAs stand.
+        /// Describes where the trusted CAs come from.
         known: String,
     },
     /// A certificate of an X.509 version before 3.
@@ -176,7 +164,6 @@ pub enum TlsError {
          (`openssl x509 -req -extfile FILE`), or with `meridian pki issue`"
     )]
     OldVersion {
-        /// Holder of the certificate.
         holder: Holder,
     },
     /// A CA's certificate in the place of a leaf certificate.
@@ -185,134 +172,130 @@ pub enum TlsError {
          client. Issue a leaf certificate with CA:FALSE, and put the leaf certificate first in the file"
     )]
     AuthorityAsLeaf {
-        /// Holder of the certificate.
         holder: Holder,
     },
-    /// A certificate that was taken back.
+    /// A certificate has been revoked.
     #[error("{holder} is revoked; issue a new certificate")]
     Revoked {
-        /// Whose.
         holder: Holder,
     },
-    /// A certificate whose key usages forbid what it is used for.
+    /// A certificate's extended key usage does not allow this use.
     #[error(
         "{holder} has the wrong extended key usage: a server needs serverAuth, a client needs \
          clientAuth, and a node needs both"
     )]
     WrongUse {
-        /// Whose.
         holder: Holder,
     },
-    /// A server that is not the one that was dialled, or is dialled by a name that its certificate lacks.
+    /// The server's certificate does not include the host that was dialled.
     #[error(
         "the server's certificate is for {names}, not for {host}; connect with a name in the \
          certificate, or issue a certificate for {host}"
     )]
     WrongHost {
-        /// What was dialled.
+        /// The host that was dialled.
         host: String,
-        /// What the certificate says.
+        /// The names in the certificate.
         names: String,
     },
-    /// A program or a person at a peer listener.
+    /// A client connected to a node's peer listener.
     #[error(
         "this is the peer port of {found}; clients must connect to its client listener (default port 7401)"
     )]
     PortForNodes {
-        /// What the certificate says.
+        /// The node named in the certificate.
         found: NodeName,
     },
-    /// An address that leads to another node.
+    /// The address belongs to a different node than expected.
     #[error(
         "expected to reach {expected}, but the certificate belongs to {found}; correct the address or \
          the certificate"
     )]
     WrongNode {
-        /// Who was dialled.
+        /// The node that was dialled.
         expected: NodeName,
-        /// Who answered.
+        /// The node that responded.
         found: NodeName,
     },
-    /// A user, a service or a server where a node is expected.
+    /// A user, service or server certificate was presented where a node's is required.
     #[error(
         "{holder} is for {name}, but this listener accepts only nodes. Connect applications and users to \
          the client listener. For a node, use a node certificate"
     )]
     NotANode {
-        /// Whose.
         holder: Holder,
-        /// What the certificate says.
+        /// The name in the certificate.
         name: String,
     },
-    /// A node of another cluster.
+    /// The certificate belongs to a node of another cluster.
     #[error(
         "{holder} belongs to {found}, but this is cluster {cluster}; correct the address or the certificate"
     )]
     OtherCluster {
-        /// Whose.
         holder: Holder,
-        /// What the certificate says.
+        /// The node named in the certificate.
         found: NodeName,
-        /// This cluster.
+        /// The local cluster.
         cluster: meridian_types::ClusterUuid,
     },
-    /// A node's certificate where programs and people connect.
+    /// A node certificate was presented on the client listener.
     #[error(
         "the client's certificate belongs to {found} and is valid only on the peer listener; clients \
          need a service or user certificate, or an API key"
     )]
     NodeAsClient {
-        /// What the certificate says.
+        /// The node named in the certificate.
         found: NodeName,
     },
 
-    /// A node that showed no certificate.
+    /// A connecting node presented no certificate.
     #[error(
         "the connecting node presented no certificate, but mutual TLS is required. On that node, \
          configure `tls.peer_cert` and `tls.peer_key`, and set `tls.peer_mode` to \"prefer\" or \
          \"require\""
     )]
     NoCertificateShown,
-    /// A caller that does not encrypt.
+    /// A client sent plaintext to a TLS port.
     #[error("received plaintext on a TLS port; connect with TLS (https://)")]
     PlainText,
-    /// A caller that encrypts where nobody understands it.
+    /// A client attempted TLS on a plaintext port.
     #[error(
         "received TLS on a plaintext port; connect without TLS (http://), or give this listener a certificate"
     )]
     TlsOnPlainPort,
-    /// A server that does not speak TLS.
+    /// The server does not speak TLS.
     #[error("the port responded in plaintext, not TLS; connect without TLS (http://), or use another port")]
     AnsweredPlain,
-    /// What the other side's alert says of this side's certificate, or of there being none.
+    /// The remote side sent an alert that rejects the local certificate, or its absence.
     #[error("the remote side refused the connection: {why}")]
     CertificateRefused {
-        /// What it says, and what to do.
+        /// The meaning of the alert, and a remedy.
         why: String,
     },
-    /// What any other alert says.
+    /// The remote side sent any other alert.
     #[error("the remote side refused the connection: {why}")]
     Refused {
-        /// What it says, and what to do.
+        /// The meaning of the alert.
         why: String,
     },
-    /// Nothing, or too slow.
+    /// The handshake did not finish in time.
     #[error("the TLS handshake timed out after {} s", within.as_secs())]
     TooSlow {
-        /// What is waited for.
+        /// The timeout that elapsed.
         within: Duration,
     },
-    /// A connection that ended in the handshake: a port scan, a health check, or a refusal without a word.
+    /// The connection closed during the handshake, for example in a port scan, a health check or a rejection without an
+    /// alert.
     #[error(
         "the connection closed during the TLS handshake; if this persists, check the log on the remote side"
     )]
     HungUp,
-    /// Something rarer.
+    /// Any other error.
     #[error("TLS: {0}")]
     Other(String),
 }
 
-/// A time as people read it.
+/// Formats a time as RFC 3339, in whole seconds.
 pub(crate) fn clock(at: SystemTime) -> String {
     let at = OffsetDateTime::from(at);
     at.replace_nanosecond(0).unwrap_or(at).format(&Rfc3339).unwrap_or_else(|_| at.to_string())
@@ -323,7 +306,7 @@ fn system_time(at: UnixTime) -> SystemTime {
 }
 
 impl TlsError {
-    /// What an error of a connection means, where `holder` is the other side, and the known CAs stand in `known`.
+    /// Converts a connection's I/O error. `owner` is the remote side, and `ca_file` holds the trusted CAs.
     pub(crate) fn of_connection(error: &io::Error, holder: &Holder, known: Option<&Path>) -> Self {
         let inner = error
             .get_ref()
@@ -384,7 +367,7 @@ impl TlsError {
         }
     }
 
-    /// Whether it is this side's certificate that is of no use: without another one no other try ends differently.
+    /// Whether the local certificate is the problem, so that retrying cannot help until it is replaced.
     pub fn is_of_own_certificate(&self) -> bool {
         match self {
             Self::CertificateRefused { .. } => true,
@@ -395,13 +378,13 @@ impl TlsError {
         }
     }
 
-    /// A refusal by a rule of this crate, as rustls passes it on.
+    /// Wraps the error so that rustls passes it through the handshake.
     pub(crate) fn into_tls(self) -> rustls::Error {
         CertificateError::Other(rustls::OtherError(std::sync::Arc::new(self))).into()
     }
 }
 
-/// `DnsName("a.example")`, as the library prints it, without its kind.
+/// Extracts the name from the library's format, such as `DnsName("a.example")`.
 fn bare_name(name: &str) -> &str {
     let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
     inner.unwrap_or(name).trim_matches('"')

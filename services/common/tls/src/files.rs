@@ -1,4 +1,4 @@
-//! PEM files: certificates, keys and revocation lists.
+//! Reads PEM files: certificates, keys and revocation lists.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -12,17 +12,17 @@ use crate::error::TlsError;
 /// The files of a listener or a client, each in PEM form.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// What this side shows: its certificate, followed by those between it and the CA.
+    /// The local certificate, followed by any intermediate certificates.
     pub certificate: Option<PathBuf>,
     /// The certificate's private key.
     pub key: Option<PathBuf>,
-    /// The certificates of the CAs whose word counts for the other side; of two while one replaces the other.
+    /// The CAs that are trusted for the remote side. The file holds two during a CA rotation.
     pub ca: Option<PathBuf>,
-    /// What these CAs have revoked. A CA without a list here has revoked nothing.
+    /// The revocation lists of those CAs. A CA without a list is treated as having revoked nothing.
     pub crl: Option<PathBuf>,
 }
 
-/// What the files hold.
+/// The raw contents of [`TlsFiles`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Contents {
     pub certificate: Vec<u8>,
@@ -32,7 +32,7 @@ pub(crate) struct Contents {
 }
 
 impl TlsFiles {
-    /// Reads all of them. One that is not named is empty.
+    /// Reads all the files. A file that is not configured yields empty contents.
     pub(crate) fn contents(&self) -> Result<Contents, TlsError> {
         if let (Some(file), None) | (None, Some(file)) = (&self.certificate, &self.key) {
             return Err(TlsError::HalfAPair { file: file.clone() });
@@ -51,7 +51,7 @@ pub(crate) fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(file).map(unmarked).map_err(|error| unreadable(file, &error))
 }
 
-/// PEM as editors save it. What is no text says so itself.
+/// Converts text to UTF-8 without a byte order mark. Other bytes pass through and fail PEM parsing later.
 fn unmarked(bytes: Vec<u8>) -> Vec<u8> {
     meridian_files::text(&bytes).map_or(bytes, String::into_bytes)
 }
@@ -77,13 +77,13 @@ pub(crate) fn read_private(key: &Path) -> Result<Vec<u8>, TlsError> {
     Ok(text)
 }
 
-/// All certificates of a PEM file: at least one.
+/// Parses all certificates in a PEM file, and fails if there are none.
 pub(crate) fn certificates(file: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let all: Vec<_> = parts(file, text)?;
     if all.is_empty() { Err(TlsError::NoCertificate { file: file.to_owned() }) } else { Ok(all) }
 }
 
-/// All revocation lists of a PEM file: at least one.
+/// Parses all revocation lists in a PEM file, and fails if there are none.
 pub(crate) fn revocation_lists(
     file: &Path,
     text: &[u8],

@@ -1,4 +1,4 @@
-//! Dials servers of HTTP that are not Meridian's, as object stores and collectors: in plain text, or encrypted as everywhere else.
+//! Connects to external HTTP servers, such as object stores and collectors, in plaintext or with this crate's TLS.
 
 use std::error::Error;
 use std::fmt;
@@ -25,7 +25,7 @@ pub struct HttpDialer {
 }
 
 impl HttpDialer {
-    /// Without `tls` it speaks plain text, whatever an address begins with.
+    /// Without `tls`, connections are plaintext regardless of the URL's scheme.
     pub fn new(tls: Option<ClientTls>, connect_within: Duration) -> Self {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);

@@ -1,7 +1,7 @@
-//! Certificates: read, checked, made, and read again when their files change.
+//! TLS for Meridian: loads, verifies and issues certificates, and reloads them when their files change.
 //!
-//! Flows in: PEM files, and connections. Flows out: encrypted connections, each with the names that the certificate at the other
-//! end carries, or an error that says what to do. Must never decide what a name may do. No other crate knows rustls or X.509.
+//! Connections expose the names in the peer's certificate, but authorization is left to other crates. No other crate
+//! depends on rustls or X.509.
 
 mod authority;
 mod client;

@@ -1,4 +1,4 @@
-//! What a certificate says of its holder.
+//! Extracts the names and validity period from a certificate.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -16,19 +16,17 @@ use crate::node_name::NodeName;
 /// The names of a certificate, and how long it is valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateNames {
-    /// URIs of its SAN, SPIFFE IDs among them.
+    /// The URIs in the SAN extension, including SPIFFE IDs.
     pub uris: Vec<String>,
-    /// Hosts of its SAN.
+    /// The DNS names in the SAN extension.
     pub dns: Vec<String>,
-    /// IP addresses of its SAN.
+    /// The IP addresses in the SAN extension.
     pub ips: Vec<IpAddr>,
     /// The subject's common name.
     pub common_name: Option<String>,
-    /// What revocation lists call it.
+    /// The serial number, by which revocation lists identify the certificate.
     pub serial: Vec<u8>,
-    /// From when on it is valid.
     pub not_before: SystemTime,
-    /// Until when.
     pub not_after: SystemTime,
 }
 
@@ -36,14 +34,14 @@ impl CertificateNames {
     /// Reads the first certificate of a PEM file.
     ///
     /// # Errors
-    /// It cannot be read, or there is none in it.
+    /// Fails if the file cannot be read or contains no certificate.
     pub fn of_file(file: &Path) -> Result<Self, TlsError> {
         let text = files::read(file)?;
         let chain = files::certificates(file, &text)?;
         Self::read(&chain[0]).map_err(|why| TlsError::Malformed { file: file.to_owned(), why })
     }
 
-    /// Reads a certificate in DER form, or says what is wrong with it.
+    /// Parses a DER certificate. The error describes what is malformed.
     pub(crate) fn read(certificate: &[u8]) -> Result<Self, String> {
         let malformed = |error: &dyn fmt::Display| format!("the certificate is malformed: {error}");
         let (_, certificate) = parse_x509_certificate(certificate).map_err(|error| malformed(&error))?;
@@ -72,14 +70,14 @@ impl CertificateNames {
         Ok(names)
     }
 
-    /// The node that it is for.
+    /// Returns the node that the certificate names, if any.
     pub fn node(&self) -> Option<NodeName> {
         let by_uri = self.uris.iter().find_map(|uri| NodeName::from_uri(uri));
         by_uri.or_else(|| self.dns.iter().find_map(|name| NodeName::from_dns(name)))
     }
 
-    /// The caller that it names: `service:NAME` or `user:NAME` where a SPIFFE ID ends in `/service/NAME` or `/user/NAME`, and the
-    /// common name otherwise, whatever that says. Nobody for a node's.
+    /// Returns `service:NAME` or `user:NAME` if a SPIFFE ID ends in `/service/NAME` or `/user/NAME`, and otherwise the
+    /// common name as it is. `None` for a node certificate.
     pub fn caller(&self) -> Option<String> {
         if self.node().is_some() {
             return None;
@@ -93,7 +91,7 @@ impl CertificateNames {
         by_uri.or_else(|| self.common_name.clone())
     }
 
-    /// Whether it is valid at this time.
+    /// Checks that the certificate is valid at `now`.
     pub(crate) fn check_time(&self, holder: Holder, now: SystemTime) -> Result<(), TlsError> {
         if now > self.not_after {
             return Err(TlsError::Expired { holder, expired: self.not_after, now });
@@ -104,21 +102,21 @@ impl CertificateNames {
         Ok(())
     }
 
-    /// What is left of its life, once that is a fifth or less.
+    /// Returns the remaining lifetime if it is a fifth of the total or less.
     pub(crate) fn last_fifth(&self, now: SystemTime) -> Option<Duration> {
         let left = self.not_after.duration_since(now).unwrap_or_default();
         let life = self.not_after.duration_since(self.not_before).unwrap_or_default();
         (left <= life / 5).then_some(left)
     }
 
-    /// Its serial number, as tools print it.
+    /// Formats the serial number as colon-separated hex.
     pub fn serial_text(&self) -> String {
         let bytes: Vec<String> = self.serial.iter().map(|byte| format!("{byte:02x}")).collect();
         bytes.join(":")
     }
 }
 
-/// The name that says most.
+/// Shows the most specific name.
 impl fmt::Display for CertificateNames {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(node) = self.node() {

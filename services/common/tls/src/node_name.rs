@@ -1,34 +1,32 @@
-//! How a certificate names a node.
+//! The SPIFFE ID and DNS name that identify a node in a certificate.
 
 use std::fmt;
 
 use meridian_types::{ClusterUuid, NodeId};
 use uuid::Uuid;
 
-/// What nodes' DNS names end in. Nobody needs to resolve them.
+/// The suffix of node DNS names. These names are never resolved.
 const DNS_SUFFIX: &str = ".meridian.internal";
 
-/// A node of a cluster.
+/// The identity of a node: its cluster and id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct NodeName {
-    /// Which cluster.
     pub cluster: ClusterUuid,
-    /// Its number there.
     pub node: NodeId,
 }
 
 impl NodeName {
-    /// Its SPIFFE ID: `spiffe://TRUST-DOMAIN/cluster/CLUSTER-UUID/node/ID`.
+    /// Returns the SPIFFE ID: `spiffe://TRUST-DOMAIN/cluster/CLUSTER-UUID/node/ID`.
     pub fn uri(&self, trust_domain: &str) -> String {
         format!("spiffe://{trust_domain}/cluster/{}/node/{}", self.cluster, self.node)
     }
 
-    /// The DNS name that stands for it: `node-ID.CLUSTER-UUID.meridian.internal`.
+    /// Returns the DNS name: `node-ID.CLUSTER-UUID.meridian.internal`.
     pub fn dns(&self) -> String {
         format!("node-{}.{}{DNS_SUFFIX}", self.node, self.cluster)
     }
 
-    /// Reads a SPIFFE ID, of any trust domain: the CA vouches for it.
+    /// Parses a SPIFFE ID. Any trust domain is accepted, because the CA vouches for it.
     pub(crate) fn from_uri(uri: &str) -> Option<Self> {
         let (_, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
         let (cluster, node) = path.strip_prefix("cluster/")?.split_once("/node/")?;
@@ -43,7 +41,7 @@ impl NodeName {
 
     fn read(cluster: &str, node: &str) -> Option<Self> {
         let cluster = ClusterUuid(Uuid::try_parse(cluster).ok()?);
-        // A number has one form: "+3" and "03" name nobody.
+        // Accept only the canonical form of the id, not "+3" or "03".
         let node = node.parse().ok().map(NodeId).filter(|id| id.to_string() == node)?;
         Some(Self { cluster, node })
     }

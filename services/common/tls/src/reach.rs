@@ -1,4 +1,4 @@
-//! Whether an address leads to a server that clients can talk to, for who does not know which CAs these clients trust.
+//! Probes whether clients could connect to an address, without knowing which CAs they trust.
 
 use std::sync::{Arc, LazyLock};
 use std::time::SystemTime;
@@ -27,11 +27,13 @@ static CONFIG: LazyLock<Result<Arc<ClientConfig>, Error>> = LazyLock::new(|| {
     Ok(Arc::new(config))
 });
 
-/// Does the handshake with `host`, whose certificate must be for that name and valid now, but may be of any CA. Anybody in between could
-/// answer: nothing secret may go over this connection, and nothing that comes over it be relied upon.
+/// Performs a handshake with `host`. The certificate must be currently valid and match the name, but may come from any
+/// CA.
+///
+/// The connection is not authenticated: send nothing secret over it, and trust nothing received from it.
 ///
 /// # Errors
-/// Why clients would not talk to it.
+/// The reason that clients would fail to connect.
 pub async fn reach<IO>(io: IO, host: &str) -> Result<MaybeTlsStream<IO>, TlsError>
 where
     IO: AsyncRead + AsyncWrite + Unpin,

@@ -1,5 +1,5 @@
-//! Reads more than is asked for. A listener looks at the first byte before it knows what is spoken, and TLS reads its records in pieces
-//! of 4 KiB, which would be a system call each.
+//! A read-ahead buffer for connections. A listener must peek at the first byte to detect the protocol, and TLS reads in
+//! 4 KiB pieces, which would otherwise each be a system call.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -7,16 +7,16 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
-/// Two of TLS' largest records.
+/// The size of two maximal TLS records.
 const AHEAD: usize = 32 * 1024;
 
-/// A stream, and what was read of it before it was asked for.
+/// A stream with a read-ahead buffer.
 #[derive(Debug)]
 pub(crate) struct ReadAhead<IO> {
     io: IO,
     ahead: Vec<u8>,
     taken: usize,
-    /// Reads no further ahead.
+    /// Whether reads bypass the buffer once it is drained.
     is_direct: bool,
 }
 
@@ -25,7 +25,7 @@ impl<IO> ReadAhead<IO> {
         Self { io, ahead: Vec::new(), taken: 0, is_direct: false }
     }
 
-    /// From now on nothing is read before it is asked for.
+    /// Stops reading ahead. Buffered bytes are still returned first.
     pub fn direct(self) -> Self {
         Self { is_direct: true, ..self }
     }
@@ -36,7 +36,7 @@ impl<IO> ReadAhead<IO> {
 }
 
 impl<IO: AsyncRead + Unpin> ReadAhead<IO> {
-    /// What the other side has said first, without taking it; empty where it has hung up.
+    /// Returns the peer's first bytes without consuming them. Empty if the peer has closed the connection.
     pub async fn first_bytes(&mut self) -> io::Result<&[u8]> {
         if self.ahead.is_empty() {
             self.ahead.reserve(AHEAD);
@@ -63,7 +63,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for ReadAhead<IO> {
             this.ahead.reserve(AHEAD);
             let read = pin!(this.io.read_buf(&mut this.ahead)).poll(context);
             if read.is_pending() {
-                // A silent connection holds no memory for what may come.
+                // Free the buffer, so that an idle connection uses no memory.
                 this.ahead = Vec::new();
             }
             ready!(read)?;

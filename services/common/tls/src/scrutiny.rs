@@ -1,4 +1,5 @@
-//! Less than the whole check of a server's certificate, for PostgreSQL's `sslmode`. Nothing of Meridian's own is dialled so.
+//! Relaxed verification of server certificates for PostgreSQL's `sslmode`. Never used for connections to Meridian
+//! itself.
 
 use std::sync::Arc;
 
@@ -8,18 +9,18 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::trust::{Trust, checks_signatures};
 
-/// What a server's certificate is checked for.
+/// How strictly a server's certificate is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scrutiny {
-    /// It is of a CA that is trusted, and for the host.
+    /// The certificate must be signed by a trusted CA and match the host.
     Whole,
-    /// It is of such a CA, for whichever host.
+    /// The certificate must be signed by a trusted CA, but may be for any host.
     Authority,
-    /// Nothing: anybody in between could answer.
+    /// Any certificate is accepted, so the connection can be intercepted.
     Nothing,
 }
 
-/// Believes whom these CAs have signed, or without any, everybody.
+/// Accepts any certificate signed by the given CAs, or any certificate at all if there are none.
 #[derive(Debug)]
 pub(crate) struct AnyHost(pub Option<Arc<Trust>>);
 

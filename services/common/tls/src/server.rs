@@ -1,4 +1,4 @@
-//! What a listener speaks: TLS, plain text, or both on one port.
+//! The server side of TLS. A listener accepts TLS, plaintext, or both on one port.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,18 +18,18 @@ use crate::store::{Audience, Role, Store, TlsStatus};
 use crate::stream::MaybeTlsStream;
 use crate::trust::PeerCertificate;
 
-/// How long a connection may take until its handshake is done.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
-/// How often the files are looked at.
+/// How often the certificate files are checked for changes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long a caller that speaks the wrong way waits until it is told.
+/// The delay before responding to a client that uses the wrong protocol.
 const ANSWER_AFTER: Duration = Duration::from_millis(100);
-/// How long a refused connection goes on being read: a side that still sends would be reset otherwise, and never read why.
+/// How long a rejected connection is drained. Otherwise a client that is still sending would be reset before it reads
+/// the reason.
 const LINGER: Duration = Duration::from_secs(1);
-/// What each connection of TLS begins with: a record of its handshake.
+/// The first byte of every TLS connection: the content type of a handshake record.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
-/// A listener's side of TLS. Clones share one.
+/// The server side of TLS for one listener. Clones share their state.
 #[derive(Clone)]
 pub struct ServerTls {
     audience: Audience,
@@ -38,36 +38,38 @@ pub struct ServerTls {
 }
 
 impl ServerTls {
-    /// Reads the files of a listener that speaks TLS, and plain text too if `takes_plain`. A certificate that is expired, not valid yet,
-    /// or of a CA that the node's own file does not name is taken, and logged: the clock may be what is wrong, others may have another
-    /// file, and this one can be replaced while the node runs.
+    /// Loads the files of a TLS listener, which also accepts plaintext if `allows_plaintext` is set.
+    ///
+    /// A certificate that is expired, not yet valid or not signed by one of the node's own CAs is loaded and logged.
+    /// The clock may be wrong, peers may trust other CAs, and the file can be replaced at run time.
     ///
     /// # Errors
-    /// A file is missing, open to others, or no good.
+    /// Fails if a file is missing, accessible to other users, or invalid.
     pub fn read(audience: Audience, files: TlsFiles, takes_plain: bool) -> Result<Self, TlsError> {
         let store = Arc::new(Store::read(Role::Listener(audience), files)?);
         store.warn_of_own();
         Ok(Self { audience, store, takes_plain })
     }
 
-    /// Whether others that trust the same would take a listener with these files.
+    /// Checks that peers which trust the same CAs would accept a listener with these files.
     ///
     /// # Errors
-    /// Why not: what [`Self::read`] refuses, and what it logs.
+    /// Any problem that [`Self::read`] rejects or logs.
     pub fn check(audience: Audience, files: TlsFiles) -> Result<(), TlsError> {
         Store::read(Role::Listener(audience), files)?.check_own_among_nodes()
     }
 
-    /// A listener without a certificate: it speaks plain text, and says so to whoever tries TLS.
+    /// Creates a plaintext-only listener, which responds to TLS attempts with an explanation.
     pub fn off(audience: Audience) -> Self {
         Self { audience, store: Arc::new(Store::empty(Role::Listener(audience))), takes_plain: true }
     }
 
-    /// Does the handshake, or finds that the caller speaks plain text. Who is refused is told why as far as its protocol allows; that
-    /// is counted, and logged with its address. Takes up to ten seconds, so that it should run beside other connections'.
+    /// Performs the handshake, or detects a plaintext client. A rejected client is told why if its protocol allows, and
+    /// the rejection is counted and logged with its address. This can take ten seconds, so run it concurrently with
+    /// other connections.
     ///
     /// # Errors
-    /// Why the connection was refused.
+    /// The reason that the connection was rejected.
     pub async fn accept<IO>(&self, io: IO, from: SocketAddr) -> Result<MaybeTlsStream<IO>, TlsError>
     where
         IO: AsyncRead + AsyncWrite + Unpin,
@@ -98,7 +100,7 @@ impl ServerTls {
             (_, speaks_tls) => {
                 let error = if speaks_tls { TlsError::TlsOnPlainPort } else { TlsError::PlainText };
                 let answer = plain_answer(first, &error.to_string());
-                // Clients of HTTP/2 show why only for calls that they have sent by then.
+                // HTTP/2 clients show the reason only for requests that they have already sent.
                 sleep(ANSWER_AFTER).await;
                 let _ = io.write_all(&answer).await;
                 linger(io).await;
@@ -120,7 +122,7 @@ impl ServerTls {
         if let (Some(certificate), Some(trust), Some(HandshakeKind::Resumed)) =
             (&certificate, &current.trust, session.handshake_kind())
         {
-            // What was checked is a former handshake's; it may have expired since.
+            // A resumed session reuses an earlier verification, but the certificate may have expired since.
             let passed = certificate.check_in_full(trust);
             passed.map_err(|error| TlsError::of_tls(&error, &Holder::Caller, ca))?;
         }
@@ -128,10 +130,11 @@ impl ServerTls {
         Ok(MaybeTlsStream::tls(stream, self.store.clone(), Holder::Caller, certificate))
     }
 
-    /// Whether a caller's certificate would pass now. A [`MaybeTlsStream`] asks by itself; this is for who wants to say goodbye first.
+    /// Checks that a client's certificate is still valid. [`MaybeTlsStream`] does this itself; use this to close
+    /// gracefully first.
     ///
     /// # Errors
-    /// Why not: it has expired, was revoked, or its CA was removed.
+    /// Fails if the certificate has expired or was revoked, or its CA was removed.
     pub fn still_trusts(&self, certificate: &PeerCertificate) -> Result<(), TlsError> {
         let current = self.store.current();
         let Some(trust) = &current.trust else { return Ok(()) };
@@ -140,21 +143,21 @@ impl ServerTls {
             .map_err(|error| TlsError::of_tls(&error, &certificate.holder(), self.store.files.ca.as_deref()))
     }
 
-    /// Calls others with the same files: what nodes do.
+    /// Returns a client that uses the same files, for connecting to other nodes.
     pub fn dialer(&self) -> ClientTls {
         ClientTls::sharing(self.store.clone())
     }
 
-    /// Reads the files again if they have changed. New connections use what is new; open ones go on while their certificate passes.
-    /// True: they were changed, and are in use.
+    /// Reloads the files if they have changed, and returns whether they had. New connections use the new files; open
+    /// ones continue while their certificates stay valid.
     ///
     /// # Errors
-    /// They are no good, and the old ones stay in use.
+    /// Fails if the new files are invalid. The old ones stay in use.
     pub fn refresh(&self) -> Result<bool, TlsError> {
         self.store.refresh()
     }
 
-    /// Does that every second, and warns of certificates that expire soon; for ever.
+    /// Reloads changed files every second and warns about expiring certificates. Never returns.
     pub async fn keep_fresh(self) {
         if !self.is_on() {
             return std::future::pending().await;
@@ -162,7 +165,7 @@ impl ServerTls {
         loop {
             let store = self.store.clone();
             let look = move || {
-                // It logs what is wrong.
+                // `refresh` logs its own errors.
                 let _ = store.refresh();
                 store.warn_of_expiry();
             };
@@ -171,26 +174,28 @@ impl ServerTls {
         }
     }
 
-    /// How its certificates do, for metrics.
+    /// Returns certificate expiry times and counters, for metrics.
     pub fn status(&self) -> TlsStatus {
         self.store.status()
     }
 
-    /// Why others refuse the listener's certificate, if that is known: it fails [`Self::check`], or a peer has just refused it.
+    /// Returns the reason that peers reject the listener's certificate, if known: it fails [`Self::check`], or a peer
+    /// recently rejected it.
     pub fn refusal(&self) -> Option<String> {
         self.store.refusal()
     }
 
-    /// Whether it speaks TLS at all.
+    /// Whether the listener has a certificate and so accepts TLS.
     pub fn is_on(&self) -> bool {
         self.store.files.certificate.is_some()
     }
 }
 
-/// Says something in plain text that the other side is likely to show: HTTP/2 where it speaks that, HTTP/1.1 otherwise. A client of TLS
-/// can read neither, and says so.
+/// Builds a plaintext error that the client is likely to display, in HTTP/2 if it speaks that and in HTTP/1.1
+/// otherwise. A TLS client can parse neither, and reports that.
 fn plain_answer(first: &[u8], text: &str) -> Vec<u8> {
-    // Kafka's clients begin so. They would take "HTTP" for a length, and Java's run out of memory at it.
+    // Send nothing to Kafka clients, which start with a zero byte. They would read "HTTP" as a length, and Java
+    // clients would run out of memory.
     if first.starts_with(&[0]) {
         return Vec::new();
     }

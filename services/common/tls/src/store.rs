@@ -1,5 +1,7 @@
-//! The files of one listener or client, and what was last made of them. A change makes everything anew, sessions to resume and the
-//! keys of tickets included: what shares those would let a session of a removed CA resume.
+//! Holds the TLS files of one listener or client, and the configuration built from them.
+//!
+//! Any change rebuilds everything, including the session cache and ticket keys. Reusing those would let a client of a
+//! removed CA resume its session.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,26 +27,26 @@ use crate::node_name::NodeName;
 use crate::trust::{Expected, Trust, Verifier, provider};
 
 static NEWEST: [&SupportedProtocolVersion; 1] = [&TLS13];
-/// How often the same refusal is logged.
+/// The minimum interval between log messages for the same rejection.
 const SAY_AGAIN: Duration = Duration::from_secs(60);
-/// How often somebody is reminded of a certificate that will expire.
+/// The interval between warnings about an expiring certificate.
 const WARN_AGAIN: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long a peer's refusal of this node's certificate is reported if that peer is not dialled again.
+/// How long a peer's rejection of this node's certificate is reported if that peer is not dialled again.
 const REFUSAL_TTL: Duration = Duration::from_secs(60);
 
-/// Whom a listener serves.
+/// The kind of client that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Audience {
-    /// Programs and people. They may show a certificate, but no node's.
+    /// Applications and users. They may present a certificate, but not a node's.
     Clients,
-    /// The other nodes of this one's cluster. Each must show its certificate, and this one's must name it.
+    /// The other nodes of the cluster. Each must present a certificate, and the local certificate must name this node.
     Nodes(NodeName),
-    /// Whoever looks at health and metrics; HTTP/1.1 too. Nobody is asked for a certificate.
+    /// Health and metrics clients. HTTP/1.1 is allowed too, and no certificate is required.
     Operators,
 }
 
 impl Audience {
-    /// As `node.toml` calls the listener.
+    /// Returns the listener's name in `node.toml`.
     pub(crate) fn listener(self) -> &'static str {
         match self {
             Self::Clients => "client",
@@ -60,7 +62,7 @@ impl Audience {
         }
     }
 
-    /// Nodes need no older version.
+    /// Connections between nodes use only TLS 1.3.
     fn versions(self) -> &'static [&'static SupportedProtocolVersion] {
         if matches!(self, Self::Nodes(_)) { &NEWEST } else { ALL_VERSIONS }
     }
@@ -74,36 +76,36 @@ impl Audience {
     }
 }
 
-/// What files are read for.
+/// The purpose for which the files are loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// To be called; nodes also call others with them.
+    /// Accepting connections. Nodes also dial their peers with the same files.
     Listener(Audience),
-    /// To call others.
+    /// Dialling only.
     Client,
 }
 
-/// How a listener's certificates do.
+/// The certificate expiry times and connection counters of a listener.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TlsStatus {
-    /// When its own certificate expires.
+    /// The expiry time of the listener's certificate.
     pub own_expires: Option<SystemTime>,
-    /// When the last of its CAs expires.
+    /// The latest expiry time among the trusted CAs.
     pub ca_expires: Option<SystemTime>,
-    /// How often changed files were taken up.
+    /// The number of successful reloads.
     pub reloads: u64,
-    /// How often they could not be, and the old ones stayed.
+    /// The number of failed reloads, after which the old files stayed in use.
     pub failed_reloads: u64,
-    /// How many connections were made with TLS.
+    /// The number of accepted TLS connections.
     pub accepted: u64,
-    /// How many connections were refused.
+    /// The number of rejected connections.
     pub refused: u64,
 }
 
-/// What was made of the files.
+/// The configuration built from one version of the files.
 pub(crate) struct Loaded {
     generation: u64,
-    /// None: certificates of the other side are not asked for.
+    /// `None` if the remote side is not asked for a certificate.
     pub trust: Option<Arc<Trust>>,
     pub server: Option<Arc<ServerConfig>>,
     pub client: Option<Arc<ClientConfig>>,
@@ -111,14 +113,14 @@ pub(crate) struct Loaded {
     ca_expires: Option<SystemTime>,
 }
 
-/// What this side shows.
+/// The certificate and key that this side presents.
 struct Own {
     key: Arc<CertifiedKey>,
     names: CertificateNames,
     is_ca: bool,
 }
 
-/// See the module.
+/// The TLS files of a listener or client, with their current configuration and counters.
 pub(crate) struct Store {
     pub role: Role,
     pub files: TlsFiles,
@@ -130,16 +132,16 @@ pub(crate) struct Store {
     refused: AtomicU64,
     said: Mutex<Option<(TlsError, Instant)>>,
     warned: Mutex<Option<(SystemTime, Instant)>>,
-    /// The nodes that refused this side's certificate when they were last dialled: why, and when.
+    /// The nodes that rejected the local certificate when last dialled, with the reason and time.
     refused_by: Mutex<BTreeMap<NodeId, (String, Instant)>>,
 }
 
-/// The last look at the files.
+/// The result of the last check for changed files.
 struct Looked {
     at: Instant,
-    /// What is in use.
+    /// The file contents in use.
     used: Contents,
-    /// What was found instead and is of no use, and whether that was said.
+    /// Newer contents that failed to load, and whether that failure was logged.
     useless: Option<(Result<Contents, TlsError>, bool)>,
 }
 
@@ -150,7 +152,7 @@ impl Store {
         Ok(Self::of(role, files, used, loaded))
     }
 
-    /// Without files.
+    /// Creates a store without files.
     pub fn empty(role: Role) -> Self {
         let nothing =
             Loaded { generation: 1, trust: None, server: None, client: None, own: None, ca_expires: None };
@@ -177,7 +179,7 @@ impl Store {
         self.current.load_full()
     }
 
-    /// Looks whether the files have changed, and takes them up if they are good. True: they were.
+    /// Reloads the files if they have changed and are valid. Returns whether they were reloaded.
     pub fn refresh(&self) -> Result<bool, TlsError> {
         let mut looked = self.looked.lock().unwrap_or_else(PoisonError::into_inner);
         looked.at = Instant::now();
@@ -203,7 +205,8 @@ impl Store {
             }
             Err(error) => error,
         };
-        // Two files are never replaced in one instant: what is of no use once may be half of a change.
+        // Files are not replaced simultaneously, so a first failure may be a half-finished update. Log it only when it
+        // repeats.
         let was_said = match &looked.useless {
             Some((useless, was_said)) if *useless == found => Some(*was_said),
             _ => None,
@@ -216,16 +219,16 @@ impl Store {
         Err(error)
     }
 
-    /// The same, unless that was done so lately.
+    /// Refreshes unless the last check is more recent than `age`.
     pub fn refresh_after(&self, age: Duration) {
         let at = self.looked.lock().unwrap_or_else(PoisonError::into_inner).at;
         if at.elapsed() >= age {
-            // It was said; what was good before goes on.
+            // `refresh` logs its own errors, and the previous files stay in use.
             let _ = self.refresh();
         }
     }
 
-    /// Says once a day that less than a fifth of the certificate's life is left.
+    /// Warns once a day if less than a fifth of the certificate's lifetime remains.
     pub fn warn_of_expiry(&self) {
         let current = self.current.load();
         let Some(own) = &current.own else { return };
@@ -249,12 +252,12 @@ impl Store {
         self.accepted.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a connection that was not let in, and logs it, the same error once a minute.
+    /// Counts and logs a rejected connection. The same error is logged as a warning at most once a minute.
     pub fn note_refused(&self, from: SocketAddr, error: &TlsError) {
         self.refused.fetch_add(1, Ordering::Relaxed);
         let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
         let is_news = said.as_ref().is_none_or(|(last, at)| last != error || at.elapsed() >= SAY_AGAIN);
-        // Health checks and port scans say nothing.
+        // Health checks and port scans just close the connection, and are not worth a warning.
         if *error == TlsError::HungUp || !is_news {
             tracing::debug!(listener = self.name(), %from, %error, "a connection was refused");
             return;
@@ -275,7 +278,7 @@ impl Store {
         }
     }
 
-    /// An own certificate that nobody takes now.
+    /// Fails if the local certificate is expired or not yet valid.
     pub fn check_own(&self) -> Result<(), TlsError> {
         let current = self.current.load();
         match (&current.own, &self.files.certificate) {
@@ -284,7 +287,8 @@ impl Store {
         }
     }
 
-    /// Also rejects a CA certificate, and a node certificate that fails against the node's own CAs and revocation lists.
+    /// Like `check_local_validity`, but also rejects a CA certificate, and a node certificate that fails against the
+    /// node's own CAs and revocation lists.
     pub fn check_own_among_nodes(&self) -> Result<(), TlsError> {
         self.check_own()?;
         let current = self.current.load();
@@ -312,7 +316,7 @@ impl Store {
         }
     }
 
-    /// Why others refuse this side's certificate: by its own check, or by a peer's recent answer.
+    /// Returns the reason that peers reject the local certificate, from the local check or a peer's recent alert.
     pub fn refusal(&self) -> Option<String> {
         self.check_own_among_nodes().err().map(|error| error.to_string()).or_else(|| {
             let refused_by = self.refused_by.lock().unwrap_or_else(PoisonError::into_inner);
@@ -321,7 +325,7 @@ impl Store {
         })
     }
 
-    /// Says that of a listener: the files are taken all the same.
+    /// Logs an error if peers would reject a listener's certificate. The files are used regardless.
     pub fn warn_of_own(&self) {
         if let (Role::Listener(_), Err(error)) = (self.role, self.check_own_among_nodes()) {
             tracing::error!(listener = self.name(), %error, "others will refuse this node's certificate");
@@ -361,7 +365,8 @@ fn load(role: Role, files: &TlsFiles, contents: &Contents, generation: u64) -> R
     };
     let client = match (role, &trust) {
         (Role::Client, Some(trust)) => Some(client_config(key, trust, Resumption::default())?),
-        // A session that is resumed names nobody: the next node at an address would pass for the last.
+        // Disable resumption: a resumed session is not verified again, so a new node at the same address would pass as
+        // the previous one.
         (Role::Listener(Audience::Nodes(_)), Some(trust)) => {
             Some(client_config(key, trust, Resumption::disabled())?)
         }

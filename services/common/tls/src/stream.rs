@@ -1,4 +1,4 @@
-//! A connection, encrypted or plain. An encrypted one ends by itself once the certificate at its other end no longer passes.
+//! A TLS or plaintext connection. A TLS connection closes itself once the peer's certificate is no longer valid.
 
 use std::io;
 use std::pin::Pin;
@@ -15,11 +15,13 @@ use crate::read_ahead::ReadAhead;
 use crate::store::Store;
 use crate::trust::PeerCertificate;
 
-/// How often the other side's certificate is looked at again.
+/// How often the peer's certificate is verified again.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// What `ServerTls::accept` and `ClientTls::connect` give. Reads fail with a [`TlsError`] inside of the [`io::Error`] once the
-/// certificate at the other end has expired, was revoked, or its CA was removed: within two seconds after the files say so.
+/// The connection returned by `ServerTls::accept` and `ClientTls::connect`.
+///
+/// If the peer's certificate expires, is revoked or loses its CA, reads fail with an [`io::Error`] that wraps a
+/// [`TlsError`]. This happens within two seconds of the files changing.
 pub struct MaybeTlsStream<IO> {
     io: Inner<IO>,
     watched: Option<Watched>,
@@ -36,7 +38,7 @@ struct Watched {
 }
 
 impl<IO> MaybeTlsStream<IO> {
-    /// A connection that is not encrypted.
+    /// Wraps an unencrypted connection.
     pub fn plain(io: IO) -> Self {
         Self::plain_after(ReadAhead::new(io))
     }
@@ -56,17 +58,16 @@ impl<IO> MaybeTlsStream<IO> {
         Self { io: Inner::Tls(Box::new(io), store, holder), watched }
     }
 
-    /// The certificate that the other side has shown; none on a plain connection, or where a client has none.
+    /// Returns the peer's certificate. `None` on a plaintext connection, or if a client presented none.
     pub fn certificate(&self) -> Option<&PeerCertificate> {
         self.watched.as_ref().map(|watched| &watched.certificate)
     }
 
-    /// Whether it is encrypted.
     pub fn is_encrypted(&self) -> bool {
         matches!(self.io, Inner::Tls(..))
     }
 
-    /// Whether both sides have agreed on HTTP/2.
+    /// Whether ALPN negotiated HTTP/2.
     pub(crate) fn is_http2(&self) -> bool {
         match &self.io {
             Inner::Plain(_) => false,
@@ -82,7 +83,7 @@ impl<IO> MaybeTlsStream<IO> {
         }
     }
 
-    /// What it goes over.
+    /// Returns the underlying connection.
     pub fn get_ref(&self) -> &IO {
         match &self.io {
             Inner::Plain(io) => io.get_ref(),
@@ -90,7 +91,7 @@ impl<IO> MaybeTlsStream<IO> {
         }
     }
 
-    /// Looks at the certificate again where it is time to.
+    /// Verifies the peer's certificate again if a check is due.
     fn poll_trust(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         let (Inner::Tls(_, store, holder), Some(watched)) = (&self.io, &mut self.watched) else {
             return Ok(());
@@ -112,7 +113,7 @@ impl<IO> MaybeTlsStream<IO> {
         Ok(())
     }
 
-    /// Says what an error of TLS means.
+    /// Replaces a rustls error with the corresponding [`TlsError`].
     fn explain(&self, error: io::Error) -> io::Error {
         match &self.io {
             Inner::Tls(_, store, holder) if error.kind() == io::ErrorKind::InvalidData => io::Error::new(
@@ -125,8 +126,8 @@ impl<IO> MaybeTlsStream<IO> {
 }
 
 impl<IO: AsyncRead + AsyncWrite + Unpin> MaybeTlsStream<IO> {
-    /// A side that refuses the other's certificate says so and hangs up. Whoever writes then sees only the latter, but what was said
-    /// may still be there to read.
+    /// A peer that rejects the certificate sends an alert and closes. A writer sees only the close, so try to read the
+    /// alert.
     fn explain_write(&mut self, error: io::Error, context: &mut Context<'_>) -> io::Error {
         if let Inner::Tls(io, ..) = &mut self.io
             && matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
@@ -143,7 +144,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> MaybeTlsStream<IO> {
     }
 }
 
-/// Calls a method on whichever stream it is.
+/// Calls a method on the inner stream, whether plaintext or TLS.
 macro_rules! either {
     ($self:expr, $stream:ident => $call:expr) => {
         match &mut $self.io {
@@ -175,7 +176,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for MaybeTlsStream<IO> {
 impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MaybeTlsStream<IO> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        // Who takes nothing is not read from either.
+        // Check on writes too, because a peer that stops reading is not read from either.
         this.poll_trust(context)?;
         let written = ready!(either!(this, stream => stream.poll_write(context, bytes)));
         Poll::Ready(written.map_err(|error| this.explain_write(error, context)))

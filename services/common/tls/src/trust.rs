@@ -1,5 +1,5 @@
-//! Who is believed: the CAs, their revocation lists, and who is expected at the other end. One check serves the handshake and every
-//! later look at an open connection.
+//! Verifies peer certificates against the trusted CAs, their revocation lists and the expected identity. The same check
+//! is used for handshakes and for rechecking open connections.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,8 +20,8 @@ use crate::files::{self, Contents, TlsFiles};
 use crate::names::CertificateNames;
 use crate::node_name::NodeName;
 
-/// The one provider of cryptography, named wherever one is needed: rustls would look for a process-wide one otherwise.
-/// AES with 128 bits comes first: nobody breaks either, and it takes a quarter less of the time than 256 do.
+/// The crypto provider, passed explicitly so that rustls does not look for a process-wide default. AES-128 is
+/// preferred: it is secure, and takes a quarter less time than AES-256.
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     use CipherSuite::{
         TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
@@ -36,7 +36,7 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
                 | TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256
         )
     };
-    // TLS 1.3 stays before 1.2: the order among equals does not change.
+    // The sort is stable, so TLS 1.3 suites stay ahead of TLS 1.2.
     provider.cipher_suites.sort_by_key(|suite| !is_quick(suite.suite()));
     Arc::new(provider)
 });
@@ -45,16 +45,16 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     PROVIDER.clone()
 }
 
-/// Who is to be at the other end.
+/// The identity expected at the other end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Expected {
-    /// A program or a person: anybody but a node.
+    /// An application or user: anyone except a node.
     Client,
-    /// A node of this cluster.
+    /// Any node of the given cluster.
     NodeOf(ClusterUuid),
-    /// This node.
+    /// A specific node.
     Node(NodeName),
-    /// This host.
+    /// A server with the given host name.
     Host(ServerName<'static>),
 }
 
@@ -67,16 +67,16 @@ impl Expected {
     }
 }
 
-/// Certificates of CAs, and what these have revoked.
+/// The trusted CAs and their revocation lists.
 #[derive(Debug)]
 pub(crate) struct Trust {
-    /// Another one whenever a CA or a revocation list is another.
+    /// Increases whenever the CAs or revocation lists change.
     pub generation: u64,
     roots: Arc<RootCertStore>,
     subjects: Vec<DistinguishedName>,
-    /// Checks the chain of who calls, and revocation.
+    /// Verifies a client's chain, including revocation.
     callers: Arc<dyn ClientCertVerifier>,
-    /// Checks the chain and the name of who is called by a host's name.
+    /// Verifies the chain and host name of a server.
     hosts: Arc<WebPkiServerVerifier>,
     has_revocations: bool,
 }
@@ -92,7 +92,7 @@ impl Trust {
                 }
             }
             None => {
-                // Some of a system's certificates are too odd to be read, as a rule.
+                // System stores usually contain some certificates that cannot be parsed.
                 roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             }
         }
@@ -109,7 +109,7 @@ impl Trust {
                     .to_owned(),
             ),
         };
-        // While one CA replaces another, one of them may have no list yet: it has revoked nothing.
+        // During a CA rotation, one CA may have no revocation list yet. Treat it as having revoked nothing.
         let callers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider())
             .with_crls(revocations.clone())
             .allow_unknown_revocation_status()
@@ -130,14 +130,14 @@ impl Trust {
         })
     }
 
-    /// Whether a node's own certificate passes with those that trust the same, as a caller's and as a server's.
+    /// Checks that peers which trust the same CAs would accept the node's certificate, as both client and server.
     pub fn check_own(&self, me: NodeName, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
         let (own, between) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
         let as_others = [Expected::NodeOf(me.cluster), Expected::Node(me)];
         as_others.iter().try_for_each(|expected| self.check(expected, own, between, UnixTime::now()))
     }
 
-    /// Whether a server's certificate is valid and of one of the CAs, whomever it names.
+    /// Checks that a server's certificate is valid and signed by a trusted CA, ignoring its names.
     pub fn check_chain(
         &self,
         own: &CertificateDer<'_>,
@@ -149,7 +149,7 @@ impl Trust {
         rustls::client::verify_server_cert_signed_by_trust_anchor(&own, &self.roots, between, now, algorithms)
     }
 
-    /// Whether who showed `own` and `between` is who is expected.
+    /// Checks that the presented chain is trusted and has the expected identity.
     fn check(
         &self,
         expected: &Expected,
@@ -168,7 +168,8 @@ impl Trust {
             Expected::Node(_) => {
                 self.check_chain(own, between, now)?;
                 if self.has_revocations {
-                    // A node's certificate serves both sides, and only this check knows of revocation without a host's name.
+                    // A node certificate is also valid for clients, and only the client verifier checks revocation
+                    // without a host name.
                     self.callers.verify_client_cert(own, between, now)?;
                 }
             }
@@ -177,7 +178,8 @@ impl Trust {
     }
 }
 
-/// Where a certificate is not for the host that was dialled, but for a node: why a peer listener refuses whoever takes it for another.
+/// Returns a specific error if the certificate is for a node rather than for `host`, which means that a client dialled
+/// a peer listener.
 pub(crate) fn port_for_nodes(own: &CertificateDer<'_>, host: &ServerName<'_>) -> Option<Error> {
     let found = CertificateNames::read(own).ok()?.node()?;
     let is_for_host = verify_server_name(&ParsedCertificate::try_from(own).ok()?, host).is_ok();
@@ -208,7 +210,7 @@ fn check_names(expected: &Expected, own: &CertificateDer<'_>) -> Result<(), TlsE
     }
 }
 
-/// The rest of a verifier: a handshake's signatures are checked alike, whoever is believed.
+/// Implements the signature methods of a verifier, which are the same for all verifiers.
 macro_rules! checks_signatures {
     () => {
         fn verify_tls12_signature(
@@ -238,11 +240,11 @@ macro_rules! checks_signatures {
 }
 pub(crate) use checks_signatures;
 
-/// The check as rustls asks for it in a handshake.
+/// Adapts [`TrustStore`] to the verifier traits of rustls.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     pub trust: Arc<Trust>,
-    /// None: the host that the handshake is for.
+    /// `None` to expect the host name of the handshake.
     pub expected: Option<Expected>,
 }
 
@@ -285,7 +287,7 @@ impl ServerCertVerifier for Verifier {
     checks_signatures!();
 }
 
-/// The certificate at the other end of a connection, as it passed the handshake.
+/// A peer's certificate chain that was verified in the handshake.
 #[derive(Clone, Debug)]
 pub struct PeerCertificate(Arc<Shown>);
 
@@ -294,14 +296,14 @@ struct Shown {
     names: CertificateNames,
     chain: Vec<CertificateDer<'static>>,
     expected: Expected,
-    /// The first of the chain to expire.
+    /// The earliest expiry time in the chain.
     until: SystemTime,
-    /// The [`Trust`] that it last passed.
+    /// The generation of the [`TrustStore`] that last verified the chain.
     passed: AtomicU64,
 }
 
 impl PeerCertificate {
-    /// What `chain` says, which has passed the `trust`. None where the chain is empty.
+    /// Wraps a `chain` that `trust` has verified. `None` if the chain is empty or cannot be parsed.
     pub(crate) fn new(chain: &[CertificateDer<'_>], expected: Expected, trust: &Trust) -> Option<Self> {
         let all: Vec<CertificateNames> =
             chain.iter().map(|one| CertificateNames::read(one)).collect::<Result<_, _>>().ok()?;
@@ -315,7 +317,7 @@ impl PeerCertificate {
         })))
     }
 
-    /// What it says of its holder.
+    /// Returns the names in the leaf certificate.
     pub fn names(&self) -> &CertificateNames {
         &self.0.names
     }
@@ -324,7 +326,8 @@ impl PeerCertificate {
         self.0.expected.holder()
     }
 
-    /// Whether it passes now. That costs nothing while no CA and no revocation list has changed and nothing has expired.
+    /// Checks that the chain is still valid. This is cheap unless a CA or revocation list has changed, or a certificate
+    /// has expired.
     pub(crate) fn check(&self, trust: &Trust) -> Result<(), Error> {
         let shown = &*self.0;
         if shown.passed.load(Ordering::Relaxed) == trust.generation && SystemTime::now() < shown.until {
@@ -333,7 +336,7 @@ impl PeerCertificate {
         self.check_in_full(trust)
     }
 
-    /// The same, whatever was found before.
+    /// Verifies the chain again, ignoring the cached result.
     pub(crate) fn check_in_full(&self, trust: &Trust) -> Result<(), Error> {
         let shown = &*self.0;
         let (own, between) =

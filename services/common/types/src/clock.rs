@@ -1,4 +1,4 @@
-//! Time as an input.
+//! Timestamps, and clocks that can be replaced in tests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};

@@ -1,4 +1,4 @@
-//! A position in a stream: lane → next offset.
+//! Cursors, which record the next offset to read in each lane of a stream.
 
 use std::collections::BTreeMap;
 use std::fmt;

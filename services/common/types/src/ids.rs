@@ -1,4 +1,4 @@
-//! Newtypes for every number that names or counts something, so that a swapped offset and seq does not compile.
+//! Newtypes for ids and counters, so that mistakes such as swapping an offset and a seq do not compile.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,92 +1,92 @@
-//! Deliberate faults, so that the simulation can show that its checkers bite.
+//! Deliberate bugs that show that the simulation's checkers detect violations.
 //!
-//! Most are made from outside, by a shell that does not do what a core wants, or lies to it: those are in `chaos/sim`. What a core
-//! alone can do wrong is asked for in a `rules.rs` beside it, and nowhere else. Builds without debug assertions have no switch: [`is`]
-//! is `false` there, and the branches that ask it are gone.
+//! Most are injected in `chaos/sim`, by a shell that ignores a core's effects or gives it false input. Bugs inside a
+//! core are switched only in the `rules.rs` beside it. Without debug assertions, [`is`] is always `false` and those
+//! branches are compiled out.
 
-/// A fault that can be switched on. Each breaks one law.
+/// A bug that can be enabled in the simulation. Each violates one invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mutant {
     /// A leader counts its own frames as flushed when it appends them.
     AckBeforeFlush,
-    /// A fence is answered before its promise is synced.
+    /// A replica responds to a fence before its promise is synced.
     PromiseNotSynced,
     /// A leader counts frames of earlier epochs before one of its own is flushed at a majority.
     OldEpochCounts,
-    /// A follower keeps what its new leader does not have.
+    /// A follower keeps frames that its new leader does not have.
     NoTruncation,
-    /// A follower reports what it has flushed beyond what it has in common with its leader, and that counts.
+    /// A follower reports flushed frames beyond the prefix that it shares with its leader, and the leader counts them.
     BeyondMatched,
-    /// A duplicate is acknowledged while its original is not committed.
+    /// A duplicate is acknowledged before its original is committed.
     DuplicateEarly,
-    /// A leader shows frames to readers and mirrors before they are committed.
+    /// A leader exposes frames to readers and mirrors before they are committed.
     UncommittedLeaves,
-    /// A frame is lost between a link and its copy, which takes what follows.
+    /// A frame is lost between a link and its mirror, which accepts the following frames.
     ResumeTooFar,
-    /// A leader answers a linearizable read without asking its followers.
+    /// A leader serves a linearizable read without consulting its followers.
     StaleRead,
-    /// The index is given frames that this node has not flushed.
+    /// Frames are applied to the index before this node has flushed them.
     AppliedPastFlushed,
-    /// An election under a changed replica set asks the new set alone.
+    /// An election during a membership change consults only the new replica set.
     OneMajority,
-    /// A truncation is made in memory alone.
+    /// A truncation is not written to disk.
     TruncationNotWritten,
-    /// A process leads on the word of an election of its earlier life.
+    /// A restarted process leads on the basis of an election that it won before the restart.
     RestartedLeads,
-    /// A fenced leader goes on counting and acknowledging.
+    /// A fenced leader continues to count and acknowledge frames.
     FencedCounts,
-    /// A fenced follower goes on appending and reporting in the lower epoch.
+    /// A fenced follower continues to append and report in the lower epoch.
     FencedReports,
-    /// An election is won by whoever answers first, not by the longest log.
+    /// The first replica to respond wins an election, instead of the one with the longest log.
     ShortestWins,
-    /// A durable mark of an earlier leadership of a copy counts.
+    /// A durable mark from an earlier leader term of a mirror is counted.
     OldDurableMark,
-    /// A leader's clock that goes back takes the hlc with it.
+    /// The HLC moves backwards with the leader's clock.
     HlcGoesBack,
-    /// What a damaged replica says of its log counts in an election, as if it were sure.
+    /// An election trusts the log end that a damaged replica reports.
     DoubtCounts,
-    /// A doubt is over as soon as the log agrees with a leader's.
+    /// A damaged replica is trusted again as soon as its log agrees with a leader's.
     DoubtEndsEarly,
-    /// A doubt is in memory alone.
+    /// A damaged replica does not persist that its log is in doubt.
     DoubtNotWritten,
-    /// A damaged replica follows without having asked what it may have promised.
+    /// A damaged replica follows a leader without first finding out which promises it may have made.
     DoubtFollowsAtOnce,
-    /// A survivor keeps what it had not applied under an incarnation that is over.
+    /// A surviving replica keeps unapplied frames of a closed incarnation.
     PastIsReplayed,
-    /// What the volume says was applied is not heeded: a survivor keeps only what its index has flushed.
+    /// A surviving replica ignores the volume's applied mark, and keeps only what its index has flushed.
     MarkForgotten,
-    /// A restored region does not look for a producer in its past incarnations.
+    /// A restored region does not look up a producer in its past incarnations.
     PastForgotten,
-    /// A restored region takes publishes before it holds again what is left of the past.
+    /// A restored region accepts publishes before it has recovered the surviving data of past incarnations.
     PublishesTooEarly,
-    /// A lane loses a batch more than retention lets go.
+    /// A lane is trimmed by one batch more than retention allows.
     TrimmedPastReader,
-    /// A file of the volume is released before the index is durable that knows where its frames are now.
+    /// A volume file is released before the index with the new locations of its frames is durable.
     ReleasedTooEarly,
-    /// What a log was truncated to is not said again when the file goes that said so.
+    /// A truncation record is not rewritten when the file that contains it is deleted.
     TruncationForgotten,
-    /// A row is lost when the file is settled that holds the frame which wrote it.
+    /// A row is lost when the file that contains its frame is settled.
     RowsForgotten,
-    /// A log that goes on behind dropped frames is told where one of their lanes ends, and not of the others.
+    /// A log that resumes after deleted frames learns the end of only one of their lanes.
     SliceSkipped,
-    /// A reader is not told of events that are not kept any more.
+    /// A reader is not notified of events that are no longer retained.
     GapNotTold,
-    /// A worker is given events before the log has kept that they are its.
+    /// A worker receives events before their lease is stored in the log.
     LeasedBeforeKept,
-    /// A commit counts of a member that has lost the partition.
+    /// A commit is accepted from a member that has lost the partition.
     CommitNotFenced,
-    /// A member commits how far it has read, not how far it has handled.
+    /// A member commits the position that it has read, not the position that it has processed.
     CommitsWhatWasRead,
-    /// A queue that comes back from its rows reads on where the coordinator before it had got to.
+    /// A queue that is restored from its rows resumes at the previous coordinator's read position.
     QueueReadsOn,
-    /// Dead letters are published before the log has kept as which batch.
+    /// Dead letters are published before the log has recorded their batch.
     LettersNotNoted,
-    /// Rows that wait for the log are kept in any order, one a frame.
+    /// Pending rows are written to the log in arbitrary order, one per frame.
     RowsTornApart,
 }
 
 impl Mutant {
-    /// All of them.
+    /// All mutants.
     pub const ALL: [Self; 38] = [
         Self::AckBeforeFlush,
         Self::PromiseNotSynced,
@@ -137,12 +137,12 @@ mod switch {
 
     thread_local!(static ACTIVE: Cell<Option<Mutant>> = const { Cell::new(None) });
 
-    /// Whether this thread runs with that fault.
+    /// Returns whether `mutant` is enabled on this thread.
     pub fn is(mutant: Mutant) -> bool {
         ACTIVE.get() == Some(mutant)
     }
 
-    /// Runs `work` with a fault, on this thread alone.
+    /// Runs `work` with `mutant` enabled on this thread only.
     pub fn with<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
         struct Restore(Option<Mutant>);
         impl Drop for Restore {
@@ -158,7 +158,7 @@ mod switch {
 #[cfg(debug_assertions)]
 pub use switch::{is, with};
 
-/// Never: this build has no switch.
+/// Always returns `false`: mutants require debug assertions.
 #[cfg(not(debug_assertions))]
 #[inline(always)]
 pub const fn is(_mutant: Mutant) -> bool {

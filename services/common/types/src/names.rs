@@ -1,4 +1,4 @@
-//! Names that users give, checked once and then carried in types.
+//! Validated stream, tenant and region names.
 
 use std::fmt;
 use std::str::FromStr;
@@ -48,7 +48,7 @@ pub enum NameError {
     },
 }
 
-/// Many write a stream with its tenant, as grants have it.
+/// Returns a hint for users who write a stream as `tenant/stream`, as in grants. Empty for other names.
 fn tenant_apart(kind: &str, name: &str) -> String {
     match name.split_once('/') {
         Some((tenant, stream)) if kind == "stream" && !tenant.is_empty() && !stream.contains('/') => {
@@ -153,7 +153,7 @@ impl Default for TenantName {
     }
 }
 
-/// The cluster's own tenant: nobody else writes to its streams or changes them.
+/// Name of the system tenant. Only the cluster itself writes to or changes its streams.
 const SYSTEM: &str = "system";
 
 impl TenantName {

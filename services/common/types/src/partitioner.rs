@@ -1,4 +1,4 @@
-//! Key → partition, as Kafka's default partitioner does it.
+//! Maps keys to partitions in the same way as Kafka's default partitioner.
 
 use crate::Partition;
 
@@ -37,7 +37,7 @@ pub fn partition_for_key(key: &[u8], partitions: u32) -> Partition {
 mod tests {
     use super::*;
 
-    /// The vectors of Kafka's own UtilsTest.
+    /// The vectors come from Kafka's `UtilsTest`.
     #[test]
     fn kafkas_vectors() {
         let vectors: [(&[u8], i32); 6] = [

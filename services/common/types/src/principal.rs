@@ -1,4 +1,4 @@
-//! Who calls.
+//! The tenant context of a request.
 
 use crate::{TenantId, TenantName};
 

@@ -1,4 +1,4 @@
-//! Which shard a partition lives in.
+//! Maps partitions and consumer groups to shards.
 
 use xxhash_rust::xxh64::xxh64;
 

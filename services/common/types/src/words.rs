@@ -1,23 +1,23 @@
-//! Words for people: how many of something there are, and what they call who writes a log.
+//! Text helpers: formats counts, lists and origin names for users, and parses origin and shard ids.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::{Incarnation, Origin, RegionId, ShardId, ShardNo};
 
-/// `counted(1, "replica")` → `1 replica`, `counted(3, "replica")` → `3 replicas`.
+/// Formats a count with its noun, such as `1 replica` or `3 replicas`.
 pub fn counted(number: impl TryInto<u64>, thing: &str) -> String {
     let number = number.try_into().unwrap_or(u64::MAX);
     format!("{number} {thing}{}", if number == 1 { "" } else { "s" })
 }
 
-/// `there_are(1, "node")` → `there is 1 node`, `there_are(2, "node")` → `there are 2 nodes`.
+/// Formats a count as a clause, such as `there is 1 node` or `there are 2 nodes`.
 pub fn there_are(number: impl TryInto<u64> + Copy, thing: &str) -> String {
     let is_one = number.try_into().is_ok_and(|number| number == 1);
     format!("there {} {}", if is_one { "is" } else { "are" }, counted(number, thing))
 }
 
-/// `listed([1, 2, 3])` → `1, 2, 3`.
+/// Joins items with commas, as in `1, 2, 3`.
 pub fn listed<T: fmt::Display>(all: impl IntoIterator<Item = T>) -> String {
     all.into_iter().map(|one| one.to_string()).collect::<Vec<_>>().join(", ")
 }
@@ -27,7 +27,7 @@ pub fn listed<T: fmt::Display>(all: impl IntoIterator<Item = T>) -> String {
 #[error("{0:?} is not a numeric origin or shard id; expected a form such as r1.1 (origin) or r1.1/0 (shard)")]
 pub struct NumbersError(String);
 
-/// Returns an origin's display name: `us` for the region's current incarnation `now`, or `us@1` for an earlier one.
+/// Returns an origin's display name: `us` for the region's `current` incarnation, or `us@1` for an earlier one.
 pub fn writer_name<N: PartialEq + fmt::Display>(region: &str, incarnation: N, now: N) -> String {
     if incarnation == now { region.to_owned() } else { format!("{region}@{incarnation}") }
 }

@@ -1,5 +1,7 @@
-//! Protobuf, decoded only if what comes of it is about as large as what came: an empty event takes two bytes on the wire
-//! and a hundred in memory, so a message is counted before it is decoded.
+//! A protobuf codec that bounds memory use.
+//!
+//! An empty event takes two bytes on the wire but a hundred in memory, so the events of a Publish request are counted
+//! before it is decoded.
 
 use std::any::TypeId;
 use std::marker::PhantomData;
@@ -16,27 +18,27 @@ use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 use crate::v1::{LinkResponse, PublishRequest, Word};
 use crate::{ApiError, Reason};
 
-/// The most events of a Publish.
+/// Maximum number of events in a Publish request.
 pub const PUBLISH_EVENTS: usize = 10_000;
-/// The most headers of all events of a Publish together.
+/// Maximum total number of event headers in a Publish request.
 pub const PUBLISH_HEADERS: usize = 100_000;
 
-/// What precedes a gRPC message: a flag, and the length in four bytes.
+/// Size of a gRPC message prefix: a flag byte and a four-byte length.
 pub const GRPC_PREFIX: usize = 5;
 
-/// The longest HTTP/2 frame that a node takes of another node, and a client of a node, in bytes: a batch, or a chunk of a log, is
-/// written in one system call, where the default of 16 KiB takes many.
+/// Largest HTTP/2 frame that nodes and clients accept from a node. A batch or log chunk is then written in one system
+/// call, whereas the default of 16 KiB needs many.
 pub const HTTP_FRAME: u32 = 256 * 1024;
 
-/// What lies between a message and HTTP/2 where messages are chunks of a log: of one node to another, so there are few of them.
+/// Codec buffer size for streams of log chunks. Only nodes open such streams, so there are few of them.
 const CHUNK_BUFFER: usize = 128 * 1024;
 
-/// `PublishRequest.events`.
+/// Field number of `PublishRequest.events`.
 const EVENTS: u32 = 2;
-/// `Event.headers`.
+/// Field number of `Event.headers`.
 const HEADERS: u32 = 3;
 
-/// The codec of every service.
+/// The codec that all services use.
 #[derive(Clone, Debug)]
 pub struct BoundedCodec<T, U>(PhantomData<(T, U)>);
 
@@ -70,7 +72,7 @@ fn buffers_of<M: 'static>() -> BufferSettings {
     if is_chunk { BufferSettings::new(CHUNK_BUFFER, CHUNK_BUFFER) } else { BufferSettings::default() }
 }
 
-/// Counts, then decodes.
+/// A decoder that checks the limits of a Publish request before decoding it.
 #[derive(Debug)]
 pub struct BoundedDecoder<U>(ProstDecoder<U>);
 
@@ -79,7 +81,7 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        // The buffer of a message is one piece.
+        // A message's buffer is contiguous.
         if TypeId::of::<U>() == TypeId::of::<PublishRequest>() && bytes.chunk().len() == bytes.remaining() {
             count_publish(bytes.chunk())?;
         }
@@ -87,38 +89,38 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
     }
 }
 
-/// Reads a message that came whole.
+/// Decodes a complete message.
 ///
 /// # Errors
-/// INVALID_ARGUMENT: it is no protobuf, or not this message.
+/// INVALID_ARGUMENT if the bytes are not a valid `T`.
 pub fn decode<T: Message + Default>(message: Bytes) -> Result<T, ApiError> {
     T::decode(message).map_err(|error| {
         ApiError::new(Reason::InvalidArgument, format!("cannot decode the message: {error}"))
     })
 }
 
-/// A message as gRPC sends it, behind its flag and its length, in a buffer of its own size.
+/// Encodes a message with its gRPC prefix into an exactly sized buffer.
 pub fn framed(message: &impl Message) -> Bytes {
     let mut bytes = Vec::with_capacity(GRPC_PREFIX + message.encoded_len());
     frame_into(message, &mut bytes);
     bytes.into()
 }
 
-/// The same, behind others.
+/// Appends a message with its gRPC prefix to `bytes`.
 pub fn frame_into(message: &impl Message, bytes: &mut Vec<u8>) {
     let prefix = bytes.len();
     bytes.put_bytes(0, GRPC_PREFIX);
-    // A vector grows: it never lacks room.
+    // Encoding cannot fail, because a `Vec` grows as needed.
     let _ = message.encode(bytes);
     let len = bytes.len() - prefix - GRPC_PREFIX;
     bytes[prefix + 1..prefix + GRPC_PREFIX]
         .copy_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes());
 }
 
-/// The same without its last field: `tag` of type bytes, `len` long, which is to follow. So what is large is sent as it is.
-/// The message itself lacks the field.
+/// Encodes a gRPC frame up to the payload of a final `bytes` field with this `tag` and `len`. The caller sends the
+/// payload next, without copying it. `message` must leave that field empty.
 pub fn framed_before(message: &impl Message, tag: u32, len: usize) -> Bytes {
-    // A tag and a length take five and ten bytes at most.
+    // A tag takes at most 5 bytes, and a length at most 10.
     let field = 5 + 10;
     let mut bytes = Vec::with_capacity(GRPC_PREFIX + message.encoded_len() + field);
     bytes.put_bytes(0, GRPC_PREFIX);
@@ -130,19 +132,18 @@ pub fn framed_before(message: &impl Message, tag: u32, len: usize) -> Bytes {
     bytes.into()
 }
 
-/// How many parts a Publish has.
+/// The numbers of events and headers in a Publish request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PublishCounts {
-    /// Its events.
     pub events: usize,
-    /// The headers of all of them.
+    /// Total across all events.
     pub headers: usize,
 }
 
-/// Counts the events and headers of an encoded Publish. What is no protobuf is left to the decoder.
+/// Counts the events and headers of an encoded Publish request. Invalid protobuf is left for the decoder to reject.
 ///
 /// # Errors
-/// INVALID_ARGUMENT: more than are taken.
+/// INVALID_ARGUMENT if either count exceeds its limit.
 pub fn count_publish(message: &[u8]) -> Result<PublishCounts, ApiError> {
     let (mut events, mut headers) = (0, 0);
     let walked = each_part(message, EVENTS, |event| {
@@ -165,7 +166,8 @@ pub fn count_publish(message: &[u8]) -> Result<PublishCounts, ApiError> {
     Err(ApiError::new(Reason::InvalidArgument, message).with("limit", limit))
 }
 
-/// Calls for each length-delimited field with this tag, until told to stop. `Some(false)`: it was; none: no protobuf.
+/// Calls `visit` for each length-delimited field with `target_tag`. Returns `Some(false)` if `visit` stopped the
+/// iteration, or `None` if the protobuf is invalid.
 fn each_part(mut message: &[u8], wanted: u32, mut take: impl FnMut(&[u8]) -> bool) -> Option<bool> {
     while message.has_remaining() {
         let (tag, wire_type) = decode_key(&mut message).ok()?;
@@ -217,7 +219,7 @@ mod tests {
         }
         assert!(count_publish(&[0xff; 64]).is_ok());
         assert!(decode::<PublishRequest>(vec![0xff; 64].into()).is_err());
-        // A length beyond the end, and one beyond any address.
+        // One length exceeds the buffer, and the other exceeds the address space.
         assert!(count_publish(&[0x12, 0x7f, 0]).is_ok());
         let beyond = [0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
         assert!(count_publish(&beyond).is_ok());

@@ -1,25 +1,25 @@
-//! Which node a connection comes from, as its certificate says.
+//! Identifies the node at the other end of a connection by its certificate.
 
 use http::Extensions;
 use meridian_types::NodeId;
 
 use crate::{ApiError, Reason};
 
-/// The node whose certificate is at the other end of a peer's connection, in the extensions of its requests; none where the connection
-/// is not encrypted. That the certificate is of this cluster was checked when the connection was made.
+/// A request extension with the node named in the peer's certificate, or `None` if the connection is not encrypted. The
+/// handshake has already verified that the certificate belongs to this cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConnectedNode(pub Option<NodeId>);
 
 impl ConnectedNode {
-    /// The node that a request's connection comes from.
+    /// Returns the node at the other end of a request's connection.
     pub fn of(extensions: &Extensions) -> Option<NodeId> {
         extensions.get::<Self>().and_then(|connected| connected.0)
     }
 
-    /// Checks what a request says of its sender against the certificate: whatever greets a node goes through this.
+    /// Checks a request's claimed sender against the certificate. Every peer handshake must call this.
     ///
     /// # Errors
-    /// PEER_REFUSED: it is another node's.
+    /// PEER_REFUSED if the certificate belongs to another node.
     pub fn check(extensions: &Extensions, says: NodeId) -> Result<(), ApiError> {
         match Self::of(extensions) {
             Some(node) if node != says => {

@@ -1,33 +1,31 @@
-//! Between generated messages and the newtypes of `types`.
+//! Conversions between generated messages and the newtypes in `types`.
 
 use meridian_types::{Incarnation, Lane, Origin, Partition, RegionId, ShardId, ShardNo, StreamId};
 use uuid::Uuid;
 
 use crate::v1;
 
-/// A message that lacks a field it must have, or has one out of range.
+/// An error for a message with a missing or invalid field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// A field that must be there is not.
+    /// A required field is missing.
     #[error("the message has no {0}")]
     Missing(&'static str),
-    /// A number that does not fit what it names.
+    /// A number is out of range for its field.
     #[error("{field} {value} is out of range")]
     Range {
-        /// Which field.
         field: &'static str,
-        /// What it holds.
         value: u64,
     },
-    /// Text that is no uuid.
+    /// The named field is not a valid UUID.
     #[error("{0} is not a valid UUID")]
     Uuid(&'static str),
 }
 
-/// Reads an origin that must be there.
+/// Converts a required origin field.
 ///
 /// # Errors
-/// [`WireError`] where it is absent or out of range.
+/// [`WireError`] if it is missing or out of range.
 pub fn origin(message: Option<&v1::Origin>) -> Result<Origin, WireError> {
     let origin = message.ok_or(WireError::Missing("origin"))?;
     let range = |field, value: u32| {
@@ -39,7 +37,7 @@ pub fn origin(message: Option<&v1::Origin>) -> Result<Origin, WireError> {
     })
 }
 
-/// Reads a uuid.
+/// Parses a UUID field.
 ///
 /// # Errors
 /// [`WireError::Uuid`] with the field's name.

@@ -1,9 +1,9 @@
-//! Addresses as they stand in configurations and requests.
+//! Validates the endpoint URLs in configuration files and requests.
 
-/// The host of `http://host:port` or `https://host:port`, or why the text is not of that form.
+/// Returns the host of an `http://host:port` or `https://host:port` URL.
 ///
 /// # Errors
-/// What is wrong, and how to write it.
+/// A message that states the problem and the expected form.
 pub fn endpoint(url: &str) -> Result<String, String> {
     let form =
         |what: &str| format!("{url:?} {what}; expected http://host:port, or https://host:port for TLS");

@@ -1,5 +1,7 @@
-//! The one table from errors to gRPC status: each reason is stable, has one code, and travels as
-//! `google.rpc.ErrorInfo` (domain [`DOMAIN`]) with `google.rpc.RetryInfo` where waiting helps.
+//! Maps errors to and from gRPC status.
+//!
+//! Each reason is stable and has one status code. It is sent as `google.rpc.ErrorInfo` (domain [`DOMAIN`]), with
+//! `google.rpc.RetryInfo` if a later retry can succeed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -10,13 +12,13 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::{REQUEST_ID_KEY, WireError, v1};
 
-/// `ErrorInfo.domain` of every error of Meridian.
+/// The `ErrorInfo.domain` of all Meridian errors.
 pub const DOMAIN: &str = "meridian";
 
-/// The fact that [`ApiError::request_id`] gives.
+/// The key in `ApiError::metadata` that [`ApiError::request_id`] reads.
 const REQUEST_ID: &str = "request_id";
 
-/// A reason: what it means, its text, its code, and what to do about it.
+/// Defines `Reason` from a table of descriptions, wire names, status codes and remedies.
 macro_rules! reasons {
     ($($(#[doc = $doc:literal])+ $variant:ident = $text:literal => $code:ident: $remedy:literal,)*) => {
         /// The reason why a request failed. Its string form is part of the API and never changes.

@@ -1,5 +1,5 @@
-//! What is said between processes: the generated protobuf, its conversions to `types`, and the one table from errors to
-//! gRPC status. Makes no decision: it translates.
+//! The wire protocol: generated protobuf messages, their conversions to `types`, and the mapping from errors to gRPC
+//! status.
 
 pub mod audit;
 mod codec;
@@ -17,11 +17,11 @@ pub use connected_node::ConnectedNode;
 pub use convert::{WireError, origin, parse_uuid};
 pub use endpoint::endpoint;
 pub use error::{ApiError, DOMAIN, Reason, is_passing};
-/// What every generated message is.
+/// The trait that all generated messages implement.
 pub use prost::Message;
 pub use rpc::Rpc;
 
-/// The package `meridian.v1`, generated.
+/// Generated code for the `meridian.v1` package.
 #[allow(missing_docs, clippy::all)]
 pub mod v1 {
     tonic::include_proto!("meridian.v1");
@@ -33,28 +33,30 @@ include!(concat!(env!("OUT_DIR"), "/call_tables.rs"));
 /// The compiled descriptors of `meridian.v1`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// Those of what clients call and nothing else, for reflection.
+/// The descriptors of the client services only, for reflection.
 pub const CLIENT_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/client_descriptors.bin"));
-/// Metadata: of a call of ClusterService, the id of the node that is to answer it; of each answer, who did. Older nodes pass it by.
+/// Metadata key for a node id. In a ClusterService request it selects the node to respond; in any response it names the
+/// node that did. Older nodes ignore it.
 pub const NODE_KEY: &str = "meridian-node";
-/// Metadata of a call that one node passes on to another: the cluster that both are of.
+/// Metadata key for the cluster that both nodes of a forwarded call belong to.
 pub const CLUSTER_KEY: &str = "meridian-cluster";
 
-/// The same: on whose behalf. Only nodes say it, and only to nodes.
+/// Metadata key for the principal on whose behalf a call is forwarded. It is sent only between nodes.
 pub const PRINCIPAL_KEY: &str = "meridian-principal";
 
-/// Metadata of an answer: what the caller, and the audit stream, know the request by. A caller may choose it, in its request.
+/// Metadata key for the request id, which appears in the response and the audit stream. A caller may set it in the
+/// request.
 pub const REQUEST_ID_KEY: &str = "x-request-id";
 
-/// Metadata of each answer: `UUID/MILLISECONDS`, the node's cluster and the time of its founding. Clients repeat it in their requests,
-/// and a node of another founding of that UUID refuses them.
+/// Metadata key in every response for `UUID/MILLISECONDS`: the node's cluster and its bootstrap time. Clients echo the
+/// value, and a node from a different bootstrap of that UUID rejects their requests.
 pub const FOUNDING_KEY: &str = "meridian-founding";
 
-/// Whether two values of [`FOUNDING_KEY`] name different foundings of one cluster UUID.
+/// Whether two values of [`BOOTSTRAP_KEY`] name different bootstraps of the same cluster UUID.
 pub fn is_split_brain(one: &[u8], other: &[u8]) -> bool {
     let is_separator = |byte: &u8| *byte == b'/';
     one != other && one.split(is_separator).next() == other.split(is_separator).next()
 }
 
-/// The peer protocol versions that this build speaks.
+/// The peer protocol versions that this build supports.
 pub const PEER_VERSIONS: std::ops::RangeInclusive<u32> = 1..=1;

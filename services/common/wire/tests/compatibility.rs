@@ -1,6 +1,7 @@
-//! What clients, peers and stored commands of an earlier build say is still understood: nothing that the golden
-//! descriptor set has may be gone or changed. What is new must be added to it: `MERIDIAN_BLESS=1 cargo test -p
-//! meridian-wire --test compatibility`. Blessing never takes anything away.
+//! Checks that the protobuf schema stays compatible with the clients, peers and stored commands of earlier builds.
+//!
+//! Nothing in the golden descriptor set may be removed or changed. Record additions with `MERIDIAN_BLESS=1 cargo test
+//! -p meridian-wire --test compatibility`, which never removes anything.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -12,7 +13,8 @@ use prost_types::{
     DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet, MethodDescriptorProto,
 };
 
-/// Everything that an old reader or writer relies on, a line each: a change of any of it is one line gone.
+/// Returns one line for each schema property that an old reader or writer relies on. Any breaking change removes a
+/// line.
 fn facts(set: &FileDescriptorSet) -> BTreeSet<String> {
     let mut facts = BTreeSet::new();
     for file in &set.file {
@@ -58,7 +60,7 @@ fn field_fact(scope: &str, message: &DescriptorProto, field: &FieldDescriptorPro
         Type::Message | Type::Enum | Type::Group => field.type_name().to_owned(),
         plain => plain.as_str_name().to_owned(),
     };
-    // An optional field is a oneof of its own, made by the compiler: its label says that.
+    // The compiler wraps each optional field in a synthetic oneof, which the label already covers.
     let oneof = field.oneof_index.filter(|_| !field.proto3_optional()).and_then(|index| {
         Some(format!(" in oneof {}", message.oneof_decl.get(usize::try_from(index).ok()?)?.name()))
     });
@@ -87,14 +89,14 @@ fn method_fact(service: &str, method: &MethodDescriptorProto) -> String {
     )
 }
 
-/// What of `old` is gone or changed in `new`, and what `new` has besides.
+/// Returns the facts that `new` removes or changes, and the facts that it adds.
 fn compare(old: &FileDescriptorSet, new: &FileDescriptorSet) -> (Vec<String>, Vec<String>) {
     let (old, new) = (facts(old), facts(new));
     (old.difference(&new).cloned().collect(), new.difference(&old).cloned().collect())
 }
 
 fn current() -> FileDescriptorSet {
-    let mut set = FileDescriptorSet::decode(DESCRIPTORS).expect("the build's own descriptors");
+    let mut set = FileDescriptorSet::decode(DESCRIPTORS).expect("the compiled descriptors are valid");
     // The imported `descriptor.proto` belongs to the protobuf compiler.
     set.file.retain(|file| file.package() != "google.protobuf");
     for file in &mut set.file {
@@ -104,7 +106,8 @@ fn current() -> FileDescriptorSet {
 }
 
 fn golden() -> PathBuf {
-    // Cargo runs tests in their crate's folder; where they were compiled may be another checkout.
+    // Use a relative path: Cargo runs tests in the crate's directory, but they may have been compiled in another
+    // checkout.
     PathBuf::from("golden/meridian.v1.bin")
 }
 
@@ -125,8 +128,8 @@ fn what_an_earlier_build_says_is_still_understood() {
         broken.join("\n  ")
     );
     if bless {
-        std::fs::create_dir_all(golden().parent().expect("it is in a folder"))
-            .expect("the folder of golden files");
+        std::fs::create_dir_all(golden().parent().expect("the golden path has a parent directory"))
+            .expect("the golden directory can be created");
         std::fs::write(golden(), new.encode_to_vec()).expect("the golden file can be written");
         return;
     }
@@ -158,25 +161,25 @@ fn every_file_is_watched() {
     }
 }
 
-/// A message of the set.
+/// Finds a top-level message by name.
 fn message<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut DescriptorProto {
     let mut messages = set.file.iter_mut().flat_map(|file| &mut file.message_type);
-    messages.find(|message| message.name() == name).unwrap_or_else(|| panic!("a message {name}"))
+    messages.find(|message| message.name() == name).unwrap_or_else(|| panic!("message {name} not found"))
 }
 
 fn field<'a>(set: &'a mut FileDescriptorSet, of: &str, name: &str) -> &'a mut FieldDescriptorProto {
     let mut fields = message(set, of).field.iter_mut();
-    fields.find(|field| field.name() == name).unwrap_or_else(|| panic!("a field {of}.{name}"))
+    fields.find(|field| field.name() == name).unwrap_or_else(|| panic!("field {of}.{name} not found"))
 }
 
 fn method<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut MethodDescriptorProto {
     let mut methods = set.file.iter_mut().flat_map(|file| &mut file.service).flat_map(|s| &mut s.method);
-    methods.find(|method| method.name() == name).unwrap_or_else(|| panic!("a method {name}"))
+    methods.find(|method| method.name() == name).unwrap_or_else(|| panic!("method {name} not found"))
 }
 
 type Change = fn(&mut FileDescriptorSet);
 
-/// The comparer bites: each way to break the interface is told, and names what broke.
+/// Tests the comparison itself: it must detect each kind of breaking change and name the affected item.
 #[test]
 fn every_kind_of_breaking_change_is_told() {
     let changes: &[(&str, Change, &str)] = &[
@@ -316,7 +319,7 @@ fn every_kind_of_breaking_change_is_told() {
         ),
     ];
     let mut old = current();
-    // So that there is a reservation to give up.
+    // Add a reservation, so that one of the changes can remove it.
     message(&mut old, "Event").reserved_name.push("partition_key".to_owned());
     for (what, change, names) in changes {
         let mut new = old.clone();
@@ -364,7 +367,7 @@ fn what_is_added_breaks_nothing_and_is_told() {
                 method.name = Some("PublishMore".into());
                 let events =
                     set.file.iter_mut().flat_map(|f| &mut f.service).find(|s| s.name() == "EventService");
-                events.expect("it is there").method.push(method);
+                events.expect("EventService exists").method.push(method);
             },
             "method meridian.v1.EventService.PublishMore",
         ),

@@ -1,4 +1,4 @@
-//! Who waits for an answer of a shard, by number.
+//! Tracks the publishes and reads that are waiting for a shard's response.
 
 use std::collections::VecDeque;
 
@@ -7,26 +7,27 @@ use tokio::sync::oneshot;
 
 use crate::{Ack, Reject, RequestId};
 
-/// Why a publish has no acknowledgement.
+/// The reason why a publish was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
-    /// It got no offset.
+    /// The batch was rejected and was not assigned an offset.
     #[error(transparent)]
     Rejected(#[from] Reject),
-    /// The node stops; whether the batch was stored is not known, and a retry finds out.
+    /// The node is stopping. The batch may or may not be stored, and a retry finds out which.
     #[error("the node is stopping")]
     Stopped,
 }
 
-/// Places of answered requests that are held beside those that wait, at most.
+/// Number of completed slots, beyond one for each pending request, that triggers a clean-up.
 const ANSWERED: usize = 1024;
 
-/// Who is told what came of a publish. Dropped untold, the node stops.
+/// Receives the result of a publish. If it is dropped without a result, the node is stopping.
 pub trait Reply: Send {
-    /// Whether anybody still waits. One that nobody waits for when its turn comes is not stored.
+    /// Returns whether the caller is still waiting. A publish that is abandoned before the shard dequeues it is not
+    /// stored.
     fn is_wanted(&self) -> bool;
 
-    /// Called on the shard's task: it must not block.
+    /// Delivers the result. Runs on the shard's task, so it must not block.
     fn tell(self: Box<Self>, result: Result<Ack, Reject>);
 }
 
@@ -40,23 +41,23 @@ impl Reply for oneshot::Sender<Result<Ack, Reject>> {
     }
 }
 
-/// Who waits.
+/// The reply channel of a pending request.
 pub(crate) enum Answer {
     Publish(Box<dyn Reply>),
     Read(oneshot::Sender<Result<Seq, Reject>>),
 }
 
-/// Those who wait, by number: answered in about the order in which they came.
+/// Pending requests by ID. Optimised for requests that complete roughly in arrival order.
 #[derive(Default)]
 pub(crate) struct Answers {
     next: u64,
-    /// In the order of their numbers; none: answered before one that came earlier.
+    /// Sorted by request ID. `None` marks a request that completed before an earlier one.
     waiting: VecDeque<(RequestId, Option<Answer>)>,
     unanswered: usize,
 }
 
 impl Answers {
-    /// One more.
+    /// Registers a request and returns its ID.
     pub fn add(&mut self, answer: Answer) -> RequestId {
         let request = RequestId(self.next);
         self.next += 1;
@@ -65,7 +66,7 @@ impl Answers {
         request
     }
 
-    /// Who waits for this, once.
+    /// Removes and returns the responder for `request`.
     pub fn take(&mut self, request: RequestId) -> Option<Answer> {
         let is_before = |(other, _): &(RequestId, Option<Answer>)| other.0 < request.0;
         let at = match self.waiting.front()? {
@@ -76,7 +77,7 @@ impl Answers {
         let answer = answer.take()?;
         self.unanswered -= 1;
         while self.waiting.pop_front_if(|(_, first)| first.is_none()).is_some() {}
-        // One that waits for long is not to hold the places of all that were answered behind it.
+        // A slow request must not pin the slots of all the requests that completed after it.
         if self.waiting.len() > 2 * self.unanswered + ANSWERED {
             self.waiting.retain(|(_, answer)| answer.is_some());
         }

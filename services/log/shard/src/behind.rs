@@ -1,47 +1,47 @@
-//! Frames of a log that goes on behind dropped ones: where a leader, or a link's source, has a checkpoint in their place, a copy takes that over.
+//! Queues replicated frames that arrive with or after a checkpoint.
 //!
-//! In: frames as they come, from the first checkpoint on. Out: runs of ordinary frames, and one checkpoint at a time, which is taken once all
-//! that came before it is applied. Must never let a frame pass the checkpoint before it.
+//! A leader or a link's source sends a checkpoint in place of frames that it has dropped. The queue yields runs of
+//! ordinary frames, and one checkpoint at a time. A checkpoint is installed only after everything before it is applied,
+//! and no frame may overtake it.
 
 use std::collections::VecDeque;
 
 use meridian_storage::{Frame, FrameKind};
 use meridian_types::{LeaderEpoch, NodeId, Seq};
 
-/// Who sent frames.
+/// The sender of replicated frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
-    /// A link, to the leader of a copy.
+    /// A link, which feeds the leader of a mirror.
     Link,
-    /// The leader, which says how far its log is committed.
+    /// The shard's leader, with its committed mark.
     Leader(NodeId, Seq),
 }
 
-/// See the module.
+/// Incoming frames in arrival order, starting at the first checkpoint that is not yet installed.
 #[derive(Debug, Default)]
 pub struct Behind(VecDeque<(LeaderEpoch, Sender, Frame)>);
 
-/// What comes next.
+/// The next item of a [`CheckpointQueue`].
 #[derive(Debug)]
 pub enum Next {
-    /// These are taken as ever.
+    /// A run of ordinary frames.
     Frames(LeaderEpoch, Sender, Vec<Frame>),
-    /// This one stands for those that were dropped.
+    /// A checkpoint that replaces dropped frames.
     Checkpoint(LeaderEpoch, Frame),
 }
 
 impl Behind {
-    /// Whether frames have to wait here.
+    /// Returns whether `frames` must go through the queue: it is not empty, or they contain a checkpoint.
     pub fn must_take(&self, frames: &[Frame]) -> bool {
         !self.0.is_empty() || frames.iter().any(is_checkpoint)
     }
 
-    /// Takes frames.
     pub fn take(&mut self, epoch: LeaderEpoch, sender: Sender, frames: Vec<Frame>) {
         self.0.extend(frames.into_iter().map(|frame| (epoch, sender, frame)));
     }
 
-    /// What is next; a checkpoint stays until [`Behind::is_taken`].
+    /// Returns the next item. A checkpoint stays in the queue until [`CheckpointQueue::pop_checkpoint`] is called.
     pub fn take_next(&mut self) -> Option<Next> {
         let (epoch, sender, first) = self.0.front()?;
         let (epoch, sender) = (*epoch, *sender);
@@ -57,12 +57,12 @@ impl Behind {
         Some(Next::Frames(epoch, sender, frames))
     }
 
-    /// The checkpoint that is next is taken, or not needed.
+    /// Removes the checkpoint at the front, once it is installed or no longer needed.
     pub fn is_taken(&mut self) {
         self.0.pop_front();
     }
 
-    /// What waits is of no use any more: it is asked for anew.
+    /// Discards all queued frames. The replica requests them again.
     pub fn forget(&mut self) {
         self.0.clear();
     }

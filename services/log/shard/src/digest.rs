@@ -1,7 +1,7 @@
-//! Digests of parts of lanes, for `verify`: many in one pass over the disk, in the order in which their frames lie there.
+//! Computes digests of lane ranges for `verify`, many in one pass, reading frames in their order on disk.
 //!
-//! In: parts of lanes. Out: a digest of each, over bytes that were read from the disk once and now, past every cache of this process and,
-//! where the disk can, of the kernel. Must never read ahead of what was asked for by more than [`GAP`], or keep more than an extent of it.
+//! Each frame is read once, bypassing this process's caches and, where possible, the page cache. A pass reads at most
+//! [`MAX_GAP_BYTES`] of unrelated data between two frames, and buffers at most one extent.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,71 +12,71 @@ use meridian_types::{Lane, Offset};
 
 use crate::{ReadError, Reader};
 
-/// Read at once, unless a single frame is longer: little enough that whoever writes waits a millisecond for it.
+/// Maximum size of one read, unless a single frame is larger. Small enough to delay a writer by only about a
+/// millisecond.
 const STRETCH: u64 = 256 * 1024;
-/// What lies between two frames and belongs to others is read along up to this: another read would take as long.
+/// Largest gap between two frames that is read through. A separate read would take as long.
 const GAP: u64 = 16 * 1024;
-/// Rows of the index that are held, over all lanes of a pass; and for each lane at least and at most.
+/// Number of index rows buffered across all lanes of a pass. `ROWS_PER_LANE_BOUNDS` gives the minimum and maximum for
+/// each lane.
 const ROWS: usize = 128 * 1024;
 const ROWS_OF_A_LANE: (usize, usize) = (32, 1024);
 
 /// The frames of a lane whose first offset is in `[start, end)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaneRange {
-    /// Which lane.
     pub lane: Lane,
-    /// The first offset.
+    /// The first offset, inclusive.
     pub start: Offset,
-    /// The offset after the last.
+    /// The end offset, exclusive.
     pub end: Offset,
-    /// Digest what readers are given of the frames: of each batch its hlc, as 8 bytes with the lowest first, and its bytes.
+    /// Digest only what consumers receive: each batch's HLC as 8 little-endian bytes, followed by the batch's bytes.
     pub of_batches: bool,
 }
 
-/// BLAKE3 over the stored frames of a part of a lane, or over their batches.
+/// The BLAKE3 digest of the stored frames of a lane range, or of their batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaneDigest {
-    /// Over headers and payloads, or times and payloads, in order, as they are on the disk.
+    /// Hash of the stored headers and payloads in order, or of the HLCs and payloads if `batches_only` is set.
     pub blake3: [u8; 32],
-    /// Events in it.
+    /// Number of events digested.
     pub events: u64,
-    /// Frames in it.
+    /// Number of frames digested.
     pub frames: u64,
-    /// Bytes in it.
+    /// Total size of the digested frames.
     pub bytes: u64,
-    /// The first offset whose frame cannot be read as it was written, and why; the digest covers what is before it.
+    /// Offset of the first damaged frame, and the reason. The digest covers the frames before it.
     pub damaged: Option<(Offset, String)>,
 }
 
-/// How much of what was asked for is digested.
+/// The amount of data digested so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digested {
-    /// Events.
     pub events: u64,
-    /// Bytes of their frames.
+    /// Total size of the digested frames.
     pub bytes: u64,
 }
 
-/// One pass over the disk.
+/// A single pass over the disk that digests many lane ranges.
 pub struct DigestPass {
     reader: Reader,
     parts: Vec<Part>,
-    /// The next frame of each part that has one: where it lies, and whose it is.
+    /// Min-heap of each unfinished range's next frame: its location on disk, and the index of the range.
     order: BinaryHeap<Reverse<(Place, usize)>>,
     so_far: Digested,
 }
 
-/// A part of a lane that is being read.
+/// The digest state of one lane range.
 struct Part {
     range: LaneRange,
     hasher: blake3::Hasher,
     digest: LaneDigest,
-    /// Why it cannot be read now, whatever it is like.
+    /// An error that prevents reading the range now, but does not mean that it is damaged.
     failed: Option<ReadError>,
-    /// The next frame, and those after it that were looked up, the last one first.
+    /// The next frame to read. `rows` buffers the following index rows in reverse order.
     next: Option<Located>,
     rows: Vec<Located>,
-    /// From where on nothing was looked up.
+    /// The first offset that has not been looked up in the index.
     unknown: Offset,
 }
 
@@ -93,7 +93,7 @@ impl Part {
         }
     }
 
-    /// Goes on to the next frame, looking up so many at once.
+    /// Moves to the next frame, looking up `count` index rows at a time.
     fn advance(&mut self, index: &Index, count: usize) {
         self.next = self.following(index, count).unwrap_or_else(|error| {
             self.failed = Some(error.into());
@@ -105,7 +105,7 @@ impl Part {
         let LaneRange { lane, start, end, .. } = self.range;
         loop {
             while let Some(row) = self.rows.pop() {
-                // The first may begin before.
+                // The first row may start before the range.
                 if row.base_offset >= start {
                     return Ok((row.base_offset < end).then_some(row));
                 }
@@ -127,7 +127,7 @@ impl Part {
     fn add(&mut self, frame: &Frame) {
         if self.range.of_batches {
             self.hasher.update(&frame.header.hlc.0.to_le_bytes());
-            // As readers get it, who hold this against what they have.
+            // Hash the batch as consumers receive it, because they compare this digest with their own.
             self.hasher.update(&meridian_batch::outside_transaction(frame.payload.clone()));
         } else {
             self.hasher.update(&frame.header.encode()).update(&frame.payload);
@@ -144,7 +144,6 @@ impl Part {
 }
 
 impl DigestPass {
-    /// A pass that reads all of these.
     pub fn new(reader: Reader, ranges: &[LaneRange]) -> Self {
         let parts = ranges.iter().copied().map(Part::new).collect();
         let mut pass = Self { reader, parts, order: BinaryHeap::new(), so_far: Digested::default() };
@@ -159,7 +158,7 @@ impl DigestPass {
         self.order.extend(self.parts[part].next.map(|row| Reverse((row.place, part))));
     }
 
-    /// Reads the next extent. False: there is none.
+    /// Reads and digests the next extent. Returns `false` if none is left.
     pub fn step(&mut self) -> bool {
         let mut rows: Vec<(usize, Located)> = Vec::new();
         while let Some(&Reverse((place, part))) = self.order.peek() {
@@ -208,18 +207,18 @@ impl DigestPass {
         }
     }
 
-    /// How much was digested.
     pub fn so_far(&self) -> Digested {
         self.so_far
     }
 
-    /// The digests, in the order in which they were asked for. An error: where the lane's frames lie cannot be read, or nothing can now.
+    /// Returns the digests in the order of the requested ranges. An error means that the index could not be read, or
+    /// that the volume is temporarily unreadable.
     pub fn finish(self) -> Vec<Result<LaneDigest, ReadError>> {
         self.parts.into_iter().map(Part::finish).collect()
     }
 }
 
-/// Whether a frame is read along with those from `first` to `last`.
+/// Returns whether the frame at `next` can be read in one extent with the frames from `first` to `last`.
 fn goes_on(first: Place, last: Place, next: Place) -> bool {
     let end = last.at + u64::from(last.len);
     next.file == first.file
@@ -228,7 +227,8 @@ fn goes_on(first: Place, last: Place, next: Place) -> bool {
 }
 
 impl Reader {
-    /// The frame that was read at the place of an index row; or why it is not what the row says.
+    /// Checks that `frame` is the one that the index row describes. If not, quarantines the row's frame and returns the
+    /// reason.
     fn expected(&self, frame: Frame, lane: Lane, row: &Located) -> Result<Frame, String> {
         let header = &frame.header;
         let is = (header.shard_id(), header.seq, header.lane(), header.base_offset);

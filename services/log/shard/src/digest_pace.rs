@@ -1,24 +1,24 @@
-//! How long to rest between the reads of digests, so that whoever publishes finds the disk free most of the time.
+//! Throttles digest reads, so that the disk stays mostly free for publishes.
 
 use std::time::{Duration, Instant};
 
-/// While somebody writes, so many times as long as an extent took is rested after it.
+/// While the volume is being written, the pause after an extent is this multiple of its read time.
 const REST: u32 = 3;
-/// A disk that stalls once is not rested from for ever.
+/// Caps the pause, so that a single disk stall does not suspend digests for long.
 const REST_MAX: Duration = Duration::from_millis(250);
-/// For so long after the last write somebody is taken to be writing.
+/// The volume counts as being written for this long after the last write.
 const WRITING_FOR: Duration = Duration::from_secs(1);
 
-/// See the module. Shared by all digests of a node.
+/// Computes the pause between digest reads. Shared by all digests of a node.
 #[derive(Default)]
 pub(crate) struct DigestPace {
-    /// Where the volume ended when it was last looked at.
+    /// The end of the volume at the last check.
     end: Option<(u64, u64)>,
     written: Option<Instant>,
 }
 
 impl DigestPace {
-    /// How long to rest after an extent that took so long.
+    /// Returns how long to pause after an extent that took `elapsed` to read.
     pub fn rest(&mut self, took: Duration, end: (u64, u64), now: Instant) -> Duration {
         if self.end.replace(end).is_some_and(|before| before != end) {
             self.written = Some(now);

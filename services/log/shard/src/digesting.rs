@@ -1,7 +1,7 @@
-//! Digests that nobody's events wait for: on threads of their own that step back, one extent at a time over all of them, and with a rest
-//! after each while somebody writes.
+//! Runs digests on low-priority background threads, so that they do not delay publishes.
 //!
-//! In: what to digest. Out: the digests, and how far they are. Must never go on once nobody waits for them.
+//! Only one extent is read at a time across all digests, with a pause after each while the volume is being written. A
+//! digest stops as soon as its caller stops waiting.
 
 use std::time::Instant;
 
@@ -10,21 +10,23 @@ use tokio::sync::oneshot;
 
 use crate::{DigestPass, Digested, LaneDigest, LaneRange, ReadError, Reader};
 
-/// Lanes that are read in one pass; more are read in several. Each takes some 6 KiB at most.
+/// Maximum number of lanes in one pass. Larger requests use several passes. Each lane needs up to about 6 KiB of
+/// memory.
 pub const DIGESTED_AT_ONCE: usize = 4096;
 
-/// How a digest gets along with those who publish.
+/// The priority of a digest relative to publishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DigestPriority {
-    /// It is waited for as long as it takes: publishing goes first.
+    /// The caller has no deadline, so the digest pauses in favour of publishes.
     Background,
-    /// Whoever asked soon gives up.
+    /// The caller has a short timeout, so the digest does not pause.
     Urgent,
 }
 
 impl Reader {
-    /// Digests parts of lanes, in the order given, and says after each extent how much that is. Dropping the future ends the reading. None:
-    /// there is no thread for it, or the node is stopping.
+    /// Digests `ranges` and returns the results in the same order, calling `on_progress` after each extent.
+    ///
+    /// Dropping the future cancels the work. Returns `None` if no thread could be spawned or the node is stopping.
     pub async fn digests(
         &self,
         ranges: Vec<LaneRange>,
@@ -44,7 +46,7 @@ impl Reader {
         answer.await.ok()
     }
 
-    /// None: it was not wanted to the end.
+    /// Digests `ranges` while `is_awaited` holds. Returns `None` if cancelled.
     fn digest_while(
         &self,
         ranges: &[LaneRange],
@@ -70,7 +72,8 @@ impl Reader {
         Some(digests)
     }
 
-    /// Rests within its turn, so that several digests take no more of the disk than one.
+    /// Reads one extent, then pauses while holding the lock, so that concurrent digests load the disk no more than one
+    /// does.
     fn step_in_turn(&self, pass: &mut DigestPass, priority: DigestPriority) -> bool {
         let mut pace = self.digest_pace().lock();
         let begun = Instant::now();

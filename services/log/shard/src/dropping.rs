@@ -1,7 +1,7 @@
-//! Drops what is not kept any more, and gives its room back: trims lanes, settles files of the volume, and lets them go.
+//! Enforces retention and reclaims disk space: trims lanes, compacts volume files and releases them.
 //!
-//! In: what is kept of each stream, the time, and what lies dead in each file. Out: room on the disk. Slowly enough that who publishes does not
-//! feel it, unless the disk is full. Must never trust a clock that has just jumped, or touch a file before the index is durable.
+//! The work is throttled so that it does not affect publishes, unless the disk is full. The cleaner never trusts a
+//! clock that has just jumped, and never touches a file before the index is durable.
 
 use std::collections::{BTreeMap, HashMap};
 use std::thread;
@@ -18,31 +18,33 @@ use crate::pressure::{EarlyDrop, Pressure, WhenFull};
 use crate::settling_pace::SettlingPace;
 use crate::{KeepingOf, ReadError, Reader};
 
-/// Settled once this part of a file's frames is dead.
+/// A file is compacted once 1/N of its frame bytes are dead.
 const DEAD_PART: u64 = 5;
-/// A file of which something has gone is left for so many looks, unless room is missing: mostly the rest goes, too, and need not be stored again.
+/// Number of passes to wait before compacting a file that has just started to expire, unless space is low. The rest
+/// usually expires too, and then need not be rewritten.
 const GOES_ON: u32 = 3;
-/// Written at once: a publish may have to wait for that.
+/// Bytes rewritten in one write. A publish may have to wait for that write.
 const STEP_BYTES: usize = 128 * 1024;
-/// Looking at all lanes takes no more than this part of a core, unless room is missing,
+/// Scanning all lanes uses at most 1/N of a core, unless space is low.
 const LOOKING_PART: u32 = 200;
-/// but they are looked at after so many times the usual at last.
+/// The delay between scans is at most this multiple of the configured interval.
 const LOOKS_LEFT_OUT: u32 = 6;
-/// A file that cannot be settled now is looked at again after so long, and then after twice as long each time.
+/// Initial and maximum backoff for a file that cannot be compacted now. The backoff doubles after each attempt.
 const LATER: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
-/// On a full disk two files are made before any is removed, of the room that is kept: fewer that go would leave less of it.
+/// Minimum number of files to reclaim before the reserve is used. On a full disk, two files are created from the
+/// reserve before any is removed, so reclaiming fewer would shrink it.
 const WORTH_TWO: usize = 3;
-/// What is dead leaves the disk after so long, unless it is said otherwise.
+/// Default time after which dead data is removed from the disk.
 const AT_LAST: Duration = Duration::from_secs(24 * 3600);
 
-/// When files are settled.
+/// Timing of retention scans and file compaction.
 #[derive(Clone, Copy, Debug)]
 pub struct DroppingConfig {
-    /// How often lanes are looked at.
+    /// Interval between scans of all lanes.
     pub every: Duration,
-    /// What is dead leaves the disk after so long, however little it is.
+    /// Dead data is removed from the disk after this time, however small it is.
     pub at_last: Duration,
-    /// How long a file that was released may still be read.
+    /// How long a released file stays readable before it is removed.
     pub grace: Duration,
 }
 
@@ -52,20 +54,19 @@ impl Default for DroppingConfig {
     }
 }
 
-/// What a pass came to.
+/// The outcome of a cleaner pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Dropped {
-    /// Events that are not kept any more.
+    /// Number of events deleted.
     pub events: u64,
-    /// Their bytes.
+    /// Size of the deleted events.
     pub bytes: u64,
-    /// Of these events those that retention would have kept, had there been room.
+    /// The deleted events that were still within their retention, and were dropped to free disk space.
     pub early: Vec<EarlyDrop>,
-    /// Files that are settled.
     pub settled: u64,
 }
 
-/// See the module.
+/// Trims lanes and compacts the volume's files.
 pub(crate) struct Dropping {
     pub config: DroppingConfig,
     pub reader: Reader,
@@ -73,18 +74,18 @@ pub(crate) struct Dropping {
     pub keeping: KeepingOf,
     oldest: OldestEvents,
     pressure: Pressure,
-    /// Settled, and not released yet; with the last round that was seen in each.
+    /// Files that are compacted but not yet released, each with the last round seen in it.
     pub empty: BTreeMap<u64, u64>,
-    /// Files that are to be settled in this pass.
+    /// Files to compact in this pass.
     due: Vec<u64>,
-    /// Files that could not be settled: when they are looked at again, and how long after the last time.
+    /// Files that could not be compacted, each with its next retry time and current backoff.
     later: HashMap<u64, (Instant, Duration)>,
     time: PassedTime,
     pace: SettlingPace,
     now: Timestamp,
-    /// There may be none for what waits to be written.
+    /// Whether there may be too little space for the pending writes.
     is_room_short: bool,
-    /// Nothing more can be settled in this pass.
+    /// Whether compaction ran out of space in this pass.
     is_room_gone: bool,
 }
 
@@ -119,12 +120,12 @@ impl Dropping {
         }
     }
 
-    /// Trims all lanes. Which files are to be settled then, once the index is durable. Blocks.
+    /// Trims all lanes. Returns a report, and the files to compact once the index is durable. Blocks.
     pub fn trim_all(&mut self, clock: &dyn Clock) -> Result<(Dropped, Vec<u64>), SettleError> {
         let now = self.time.now(self.reader.index(), clock.now(), Instant::now())?;
         self.now = now;
         let mut dropped = Dropped::default();
-        // A process that is out of files cannot write either, and has room.
+        // A process that has run out of file descriptors cannot write either, although the disk has space.
         let lacks_room = || self.writer.missing_room(self.writer.file_bytes()).is_ok_and(|room| room > 0);
         let is_full = self.writer.is_full() && lacks_room();
         self.reader.held().begin_pass(now, applied(self.reader.index())?, is_full);
@@ -138,7 +139,8 @@ impl Dropping {
         let (last, _) = self.reader.volume().end();
         let mut due = self.due_files(now, last, missing);
         if due.contains(&last) {
-            // Its frames can be settled once others are written to another one. A full disk has better uses for that.
+            // The active file can be compacted only after the writer has moved to a new one. On a full disk, do not
+            // spend space on that.
             if !self.writer.is_full() {
                 let _ = self.writer.release(&[], &[]);
             }
@@ -149,7 +151,7 @@ impl Dropping {
         Ok((dropped, due))
     }
 
-    /// When lanes are looked at again, after that took so long.
+    /// Returns the delay before the next scan, given that the last one took `elapsed`.
     pub fn next_look(&self, took: Duration) -> Duration {
         let is_urgent = self.is_room_short || self.writer.is_full();
         let every = self.config.every;
@@ -165,7 +167,7 @@ impl Dropping {
         self.pace.look(Instant::now(), last * file_bytes + end, volume.stored_bytes(), due);
     }
 
-    /// Settles a file, unless it cannot be now. Blocks.
+    /// Compacts a file, or schedules a retry if that is not possible now. Blocks.
     pub fn settle(&mut self, file: u64) -> Result<Dropped, SettleError> {
         if self.is_room_gone {
             return Ok(Dropped::default());
@@ -182,7 +184,7 @@ impl Dropping {
         Ok(Dropped { settled: u64::from(settled?.is_some()), ..Dropped::default() })
     }
 
-    /// Drops what is not kept. How many bytes the lanes hold then.
+    /// Deletes expired events from all lanes. Returns the bytes that remain in them.
     fn trim(&mut self, now: Timestamp, dropped: &mut Dropped) -> Result<u64, SettleError> {
         let mut held: u64 = 0;
         for (lane, state) in self.reader.index().all_lanes()? {
@@ -203,7 +205,7 @@ impl Dropping {
             }
             let start = match keeping.start(&self.reader, lane, &state, now) {
                 Ok(start) => start,
-                // It is repaired first.
+                // The lane is trimmed after it is repaired.
                 Err(ReadError::Volume(error)) => {
                     tracing::debug!(%lane, %error, "cannot trim a lane until it is repaired");
                     continue;
@@ -221,7 +223,8 @@ impl Dropping {
         Ok(held)
     }
 
-    /// Those of which enough is dead, or for long enough; the worst first. Where room is missing less is enough, until that much comes back.
+    /// Returns the files to compact, ordered by most dead bytes: those with enough dead data, or with overdue dead
+    /// data. If space is low, less dead data suffices until `shortfall` is covered.
     fn due_files(&self, now: Timestamp, last: u64, missing: u64) -> Vec<u64> {
         let in_the_way = self.writer.in_the_way();
         let is_put_off = |file| self.later.get(&file).is_some_and(|(at, _)| Instant::now() < *at);
@@ -242,7 +245,7 @@ impl Dropping {
         };
         due.retain(|(file, dead)| {
             let is_dead = if *file == last {
-                // What it would still take is lost with it.
+                // Compacting the active file also wastes its unused space.
                 dead.bytes >= self.writer.file_bytes() / DEAD_PART
             } else {
                 let room = self.pressure.room_of(dead.bytes);
@@ -255,29 +258,31 @@ impl Dropping {
         due.into_iter().map(|(file, _)| file).collect()
     }
 
-    /// Whether what lives in the first files fits into one: that may then be made of what is kept for it.
+    /// Returns whether the live data of the first due files fits in one file, which may then be allocated from the
+    /// reserve.
     fn is_worth_lending(&self) -> bool {
         let settled = self.due.iter().filter_map(|file| self.settling(*file).ok().flatten());
         let live: Vec<u64> = settled.take(WORTH_TWO).map(|settling| settling.live_bytes()).collect();
         live.len() == WORTH_TWO && live.iter().sum::<u64>() <= self.writer.file_bytes()
     }
 
-    /// Dead for so long that it is to leave the disk, however little it is.
+    /// Returns whether the dead data is older than `max_dead_age`.
     fn is_overdue(&self, dead: &DeadBytes) -> bool {
         self.now.0 >= dead.since.0.saturating_add(millis(self.config.at_last))
     }
 
-    /// What is to become of a file's frames; none: it cannot be settled now.
+    /// Plans what to do with each frame of a file. Returns `None` if the file cannot be compacted now.
     fn settling(&self, file: u64) -> Result<Option<Settling>, SettleError> {
         let (index, volume) = (self.reader.index(), self.reader.volume());
         let Ok(Some(scanned)) = volume.scan(file) else { return Ok(None) };
         Settling::of(&scanned, &self.writer.ends(), index, volume)
     }
 
-    /// Stores again what lives in a file. The last round that was seen in it; none: not now.
+    /// Rewrites the live frames of a file. Returns the last round seen in the file, or `None` if it cannot be compacted
+    /// now.
     fn store_again(&mut self, file: u64) -> Result<Option<u64>, SettleError> {
         let (index, volume) = (self.reader.index(), self.reader.volume());
-        // Reading it takes a core for a while, which others need more.
+        // Scanning the file is CPU-intensive, so run it at low priority.
         let looked = thread::scope(|scope| {
             let looking = scope.spawn(|| {
                 lower_priority();
@@ -302,34 +307,39 @@ impl Dropping {
         Ok(Some(settling.last_round()))
     }
 
-    /// Writes entries before all others, which may wait for room; if need be and if it is worth it, in a file that is lent for that. Their places;
-    /// none: there is no room for them. Never queued: what is written after the same was settled anew would undo that.
+    /// Writes entries ahead of all others, which may be waiting for space. Uses a file from the reserve if that is
+    /// necessary and worthwhile.
+    ///
+    /// Returns their locations, or `None` if there is no space. The entries are never queued, because a late write
+    /// could undo a newer compaction of the same frames.
     fn write_first(&self, entries: &[Entry]) -> Option<Vec<Option<Place>>> {
-        // A disk that fails ends the process: its writer meets that too.
+        // The error can be ignored: the volume writer hits the same disk failure and ends the process.
         match self.writer.write_beside(entries, false).ok()? {
             None if self.is_worth_lending() => self.writer.write_beside(entries, true).ok()?,
             written => written,
         }
     }
 
-    /// Whether enough is settled to be released: a file is made for that, so one alone gives no room back.
+    /// Returns whether enough files are compacted to release them. Releasing creates a new file, so a single one frees
+    /// no space.
     pub fn is_worth_releasing(&self) -> bool {
         let dead = self.reader.index().dead_files();
         let is_overdue = |file| dead.get(file).is_none_or(|dead| self.is_overdue(dead));
         self.empty.len() > 1 || (!self.writer.is_full() && self.empty.keys().any(is_overdue))
     }
 
-    /// Lets files go that are settled. The index was flushed since. Those that may be removed.
+    /// Releases the compacted files, and returns those that may be removed. The index must have been flushed since they
+    /// were compacted.
     pub fn release(&mut self) -> Vec<u64> {
         let files: Vec<(u64, u64)> = self.empty.iter().map(|(file, last)| (*file, *last)).collect();
         let applied = applied(self.reader.index()).unwrap_or_default();
-        // A disk that fails ends the process: its writer meets that too.
+        // The error can be ignored: the volume writer hits the same disk failure and ends the process.
         let gone = self.writer.release(&files, &applied).ok().flatten().unwrap_or_default();
         gone.iter().for_each(|file| _ = self.empty.remove(file));
         gone
     }
 
-    /// Removes files that nobody reads any more.
+    /// Removes files that no longer have readers.
     pub fn remove(&self, files: &[u64]) -> Result<(), IndexError> {
         for &file in files {
             if let Err(error) = self.writer.remove(self.reader.volume(), file) {
@@ -345,7 +355,7 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// How far each shard is applied.
+/// Returns the applied mark of each shard.
 fn applied(index: &Index) -> Result<Vec<(ShardId, Seq)>, IndexError> {
     Ok(index.shards()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect())
 }

@@ -1,11 +1,11 @@
-//! From a frame's bytes alone to what it does to the index: never a clock, never the catalog.
+//! Derives a frame's index updates from its bytes alone, without using a clock or the catalog.
 
 use meridian_batch::{BatchView, Marker, Sequence};
 use meridian_storage::index::{FrameEffects, ProducerBatch, TransactionStep};
 use meridian_storage::{Frame, FrameKind, Place};
 use meridian_types::Timestamp;
 
-/// What applying `frame`, which lies at `place`, writes into the index.
+/// Returns the index updates for `frame`, which is stored at the given location.
 pub fn frame_effects(frame: &Frame, place: Place) -> FrameEffects {
     let header = frame.header;
     let kept = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
@@ -14,7 +14,7 @@ pub fn frame_effects(frame: &Frame, place: Place) -> FrameEffects {
     if header.kind != FrameKind::Events {
         return none;
     }
-    // A batch that is stored was validated; one that cannot be read still keeps its offsets.
+    // Stored batches were validated. A batch that cannot be parsed still occupies its offsets.
     let Ok(view) = BatchView::new(&frame.payload) else { return none };
     let producer =
         Sequence::new(view.base_sequence()).filter(|_| view.producer_id().is_some()).map(|first| {

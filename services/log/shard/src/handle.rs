@@ -1,4 +1,4 @@
-//! The way to a shard's task: what may be asked of it, and a handle that asks.
+//! Defines the handle to a shard's task, and the requests that it sends.
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::answers::{PublishError, Reply};
 use crate::{Ack, Election, FenceAnswer, Message, Progress, Publish, Quarantine, Reject};
 
-/// A place in a shard's queue.
+/// A reserved slot in a shard's request queue.
 pub struct QueuePlace<'a>(mpsc::Permit<'a, Request>);
 
 impl QueuePlace<'_> {
-    /// Takes the place with a batch.
+    /// Enqueues a batch in the reserved slot.
     pub fn publish(self, publish: Publish, reply: Box<dyn Reply>) {
         self.0.send(Request::Publish(publish, reply));
     }
@@ -34,10 +34,9 @@ pub(crate) enum Request {
     FlushedBy(NodeId, oneshot::Sender<Option<Seq>>),
 }
 
-/// Talks to a shard's task.
+/// A handle for sending requests to a shard's task.
 #[derive(Clone)]
 pub struct ShardHandle {
-    /// Which shard.
     pub id: ShardId,
     pub(crate) requests: mpsc::Sender<Request>,
     pub(crate) progress: watch::Receiver<Progress>,
@@ -45,8 +44,8 @@ pub struct ShardHandle {
 }
 
 impl ShardHandle {
-    /// Publishes a batch and waits until it is committed. Dropping the future takes nothing back. `request` is chosen
-    /// by the task.
+    /// Publishes a batch and waits until it is committed. Dropping the future does not cancel the publish. The task
+    /// assigns `request`.
     ///
     /// # Errors
     /// [`PublishError`].
@@ -55,10 +54,11 @@ impl ShardHandle {
         answer.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
     }
 
-    /// Puts a batch into the shard's queue; its place among this caller's batches is settled once this returns.
+    /// Enqueues a batch without waiting for the commit. Its order among this caller's batches is fixed once this
+    /// returns.
     ///
     /// # Errors
-    /// The node stops.
+    /// Fails if the node is stopping.
     pub async fn begin_publish(
         &self,
         publish: Publish,
@@ -68,16 +68,16 @@ impl ShardHandle {
         Ok(answer)
     }
 
-    /// Waits for a place in the shard's queue. Batches of one caller keep the order in which they take their places.
+    /// Waits for a slot in the shard's queue. A caller's batches are stored in the order in which it uses its permits.
     ///
     /// # Errors
-    /// The node stops.
+    /// Fails if the node is stopping.
     pub async fn queue_place(&self) -> Result<QueuePlace<'_>, PublishError> {
         self.requests.reserve().await.map(QueuePlace).map_err(|_| PublishError::Stopped)
     }
 
-    /// Has the log keep rows, as [`KeptRow::payload`](meridian_storage::KeptRow::payload) says them, and waits until they are committed. Those who
-    /// read the index may find them a moment later.
+    /// Stores rows in the log, encoded by [`KeptRow::payload`](meridian_storage::KeptRow::payload), and waits until
+    /// they are committed. They may appear in the index slightly later.
     ///
     /// # Errors
     /// [`PublishError`].
@@ -88,73 +88,76 @@ impl ShardHandle {
         answer.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
     }
 
-    /// Hands over frames that the origin committed, in order, to this leadership of the copy. Returns false once the node stops.
+    /// Passes frames that the origin committed, in order, to the mirror's leader in `epoch`. Returns `false` if the
+    /// node is stopping.
     pub async fn copy(&self, epoch: LeaderEpoch, frames: Vec<Frame>) -> bool {
         self.requests.send(Request::Copy(epoch, frames)).await.is_ok()
     }
 
-    /// What is committed: everything that was acknowledged, anywhere, before this was called is at or below it.
+    /// Returns the committed mark. Every publish that was acknowledged on any node before this call is at or below it.
     ///
     /// # Errors
-    /// [`PublishError`]: this node does not lead, or stops.
+    /// [`PublishError`] if this node is not the leader, or is stopping.
     pub async fn read(&self) -> Result<Seq, PublishError> {
         let (reply, answer) = oneshot::channel();
         self.requests.send(Request::Read(reply)).await.map_err(|_| PublishError::Stopped)?;
         answer.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
     }
 
-    /// Has the replica promise to do nothing below `epoch`, and say how far its log is. None once the node stops.
+    /// Asks the replica to promise not to act in any epoch below `epoch`, and to report its log end. Returns `None` if
+    /// the node is stopping.
     pub async fn fence(&self, epoch: LeaderEpoch) -> Option<FenceAnswer> {
         let (reply, answer) = oneshot::channel();
         self.requests.send(Request::Fence(epoch, reply)).await.ok()?;
         answer.await.ok()
     }
 
-    /// Tells a damaged replica that placement, asked since this process began, has begun nothing above this epoch, and whether it
-    /// has never elected anybody. Returns false once the node stops.
+    /// Tells a damaged replica the latest epoch that placement has started, and whether the shard has never had a
+    /// leader. Placement must have been queried since this process started. Returns `false` if the node is stopping.
     pub async fn begun(&self, epoch: LeaderEpoch, untouched: bool) -> bool {
         self.requests.send(Request::Begun(epoch, untouched)).await.is_ok()
     }
 
-    /// Tells the replica whom placement has elected. Returns false once the node stops.
+    /// Tells the replica the result of an election. Returns `false` if the node is stopping.
     pub async fn elected(&self, election: Election) -> bool {
         self.requests.send(Request::Elected(election)).await.is_ok()
     }
 
-    /// Tells the replica that its set has settled without this node, and which epoch was begun last. Returns false once the node stops.
+    /// Tells the replica that the replica set has settled without this node. `epoch` is the latest epoch started.
+    /// Returns `false` if the node is stopping.
     pub async fn removed(&self, epoch: LeaderEpoch) -> bool {
         self.requests.send(Request::Removed(epoch)).await.is_ok()
     }
 
-    /// Hands over what another replica says. Returns false once the node stops.
+    /// Delivers a message from another replica. Returns `false` if the node is stopping.
     pub async fn said(&self, node: NodeId, message: Message) -> bool {
         self.requests.send(Request::From(node, message)).await.is_ok()
     }
 
-    /// The connection to a node is new: if it leads the shard, the replica asks it again where they agree. Returns false once
-    /// this node stops.
+    /// Reports a new connection to `node`. If that node leads the shard, the replica probes it again. Returns `false`
+    /// if this node is stopping.
     pub async fn connected(&self, node: NodeId) -> bool {
         self.requests.send(Request::Connected(node)).await.is_ok()
     }
 
-    /// How far a node that follows this leader has flushed; none: it does not, or this is no leader.
+    /// Returns the flushed mark of a follower. `None` if `node` is not a follower, or this node is not the leader.
     pub async fn flushed_by(&self, node: NodeId) -> Option<Seq> {
         let (reply, answer) = oneshot::channel();
         self.requests.send(Request::FlushedBy(node, reply)).await.ok()?;
         answer.await.ok().flatten()
     }
 
-    /// What the shard shows now.
+    /// Returns a snapshot of the shard's progress.
     pub fn progress(&self) -> Progress {
         self.progress.borrow().clone()
     }
 
-    /// How many of its applied frames are damaged here, and how many were repaired since the start.
+    /// Returns the number of damaged applied frames on this node, and the number repaired since startup.
     pub fn quarantined(&self) -> (u64, u64) {
         self.quarantine.counts(self.id)
     }
 
-    /// Follows what the shard shows.
+    /// Subscribes to changes in the shard's progress.
     pub fn watch(&self) -> watch::Receiver<Progress> {
         self.progress.clone()
     }

@@ -1,7 +1,8 @@
-//! What is past its retention and kept all the same: until every region has read it, and where it came late, until readers had time for it.
+//! Holds events past their retention: until every region has mirrored them, and, if they arrived late, until consumers
+//! have had time to read them.
 //!
-//! In: how far the other regions have each shard, and how far retention would let a lane go. Out: how far it goes. Must never keep for a region
-//! more bytes than the limit for longer than a pass, nor anything on a full disk; what somebody trims or deletes does not come here.
+//! Data held for other regions exceeds the limit for at most one pass, and nothing is held on a full disk. Holds do not
+//! apply to explicit trims or deleted streams.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
@@ -12,17 +13,19 @@ use meridian_storage::index::{Index, IndexError};
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 use parking_lot::Mutex;
 
-/// Tells the last frame of a shard that every other region has; none: another region writes the shard, and keeps it for the others.
+/// Returns the last frame of a shard that all other regions have mirrored. `None` if another region is the origin,
+/// which then holds the data for the others.
 pub type ReadByAll = Arc<dyn Fn(ShardId) -> Option<Seq> + Send + Sync>;
 
-/// What comes past its retention, as after a region was away, is there for its readers for so long, or for the retention if that is shorter.
+/// Events that arrive already expired, for example after a region outage, stay readable for this long, or for the
+/// retention period if that is shorter.
 const LATE: Duration = Duration::from_secs(3600);
-/// How often it is noted how far a shard is.
+/// Interval between snapshots of the shards' applied marks.
 const NOTE_EVERY_MS: u64 = 60_000;
-/// Rows that are looked at in one go.
+/// Number of index rows read at a time.
 const ROWS: usize = 1024;
 
-/// See the module.
+/// Tracks the expired events that are held for other regions or for late readers.
 #[derive(Default)]
 pub struct Held {
     rule: OnceLock<Rule>,
@@ -36,17 +39,17 @@ struct Rule {
 
 #[derive(Default)]
 struct State {
-    /// Counts the passes over all lanes.
+    /// Number of the current pass over all lanes.
     pass: u64,
     lanes: HashMap<Lane, HeldPart>,
-    /// What one lane may hold in this pass.
+    /// Maximum bytes that one lane may hold in this pass.
     of_each: u64,
     is_full: bool,
-    /// How far the shards were within the last hour, and last before that.
+    /// Snapshots of the shards' applied marks from the last hour, plus the latest one before that.
     notes: VecDeque<(Timestamp, BTreeMap<ShardId, Seq>)>,
 }
 
-/// The part of a lane that is kept for other regions.
+/// The range of a lane that is held for other regions.
 #[derive(Clone, Copy, Debug)]
 struct HeldPart {
     from: Offset,
@@ -56,27 +59,27 @@ struct HeldPart {
 }
 
 impl Held {
-    /// From now on up to so many bytes are kept for other regions. Only the first word counts.
+    /// Enables holding up to `max_bytes` for other regions. Only the first call has an effect.
     pub fn keep(&self, read_by_all: ReadByAll, most_bytes: u64) {
         let _ = self.rule.set(Rule { read_by_all, most_bytes });
     }
 
-    /// How many bytes are kept only because another region has not read them.
+    /// Returns the bytes that are retained only because another region has not mirrored them.
     pub fn bytes(&self) -> u64 {
         self.state.lock().lanes.values().map(|part| part.bytes).sum()
     }
 
-    /// How many that may be.
+    /// Returns the limit on the bytes held for other regions.
     pub fn most_bytes(&self) -> u64 {
         self.rule.get().map_or(0, |rule| rule.most_bytes)
     }
 
-    /// The shards as a node finds them: what is there has been there for long.
+    /// Records the applied marks at startup. Frames below them do not count as late arrivals.
     pub(crate) fn begin(&self, shards: impl IntoIterator<Item = (ShardId, Seq)>) {
         self.state.lock().note(Timestamp(0), shards);
     }
 
-    /// All lanes are looked at once more. `shards`: how far each is applied now.
+    /// Starts a pass over all lanes. `shards` gives the current applied mark of each shard.
     pub(crate) fn begin_pass(
         &self,
         now: Timestamp,
@@ -93,7 +96,7 @@ impl Held {
         state.note(now, shards);
     }
 
-    /// Of what is past its retention in a lane: from where on it stays, as another region has not read it.
+    /// Returns the first offset in `expired` that must be held because another region has not mirrored it.
     pub(crate) fn for_regions(
         &self,
         index: &Index,
@@ -111,7 +114,7 @@ impl Held {
         if unread >= to {
             return Ok(to);
         }
-        // Only what has changed since the last pass is summed up.
+        // Sum only the ranges that changed since the last pass.
         let known = known.filter(|known| known.from <= unread && unread <= known.to && known.to <= to);
         let bytes = match known {
             Some(known) => {
@@ -125,7 +128,7 @@ impl Held {
         Ok(part.from)
     }
 
-    /// Of what is older than its retention in a lane that another region writes: from where on it stays, as it came only now.
+    /// Returns the first offset in `expired` that must be held because it was mirrored to this node only recently.
     pub(crate) fn for_readers(
         &self,
         index: &Index,
@@ -149,10 +152,10 @@ impl Held {
 
 impl State {
     fn note(&mut self, now: Timestamp, shards: impl IntoIterator<Item = (ShardId, Seq)>) {
-        // A clock that was set back would keep the newest notes for as long.
+        // If the clock was set back, discard the snapshots that now lie in the future.
         while self.notes.pop_back_if(|(at, _)| *at > now).is_some() {}
         if self.notes.back().is_none_or(|(at, _)| now.0 >= at.0 + NOTE_EVERY_MS) {
-            // What a node finds as it starts was there before.
+            // The first snapshot covers data that existed before startup.
             let at = if self.notes.is_empty() { Timestamp(0) } else { now };
             self.notes.push_back((at, shards.into_iter().collect()));
         }
@@ -162,14 +165,14 @@ impl State {
         }
     }
 
-    /// How far a shard was at a time, or shortly before.
+    /// Returns a shard's applied mark from the latest snapshot at or before `at`.
     fn had(&self, shard: ShardId, at: Timestamp) -> Seq {
         let noted = self.notes.iter().rev().find(|(noted, _)| *noted <= at);
         noted.and_then(|(_, shards)| shards.get(&shard).copied()).unwrap_or_default()
     }
 }
 
-/// What each may have at most, so that all have no more than `most`, and the small ones keep what they have.
+/// Returns the per-lane limit that keeps the total within `max_bytes`, without shrinking the small lanes.
 fn share(sizes: &mut [u64], most: u64) -> u64 {
     sizes.sort_unstable();
     let mut left = most;
@@ -180,16 +183,17 @@ fn share(sizes: &mut [u64], most: u64) -> u64 {
         }
         left -= size;
     }
-    // Whatever comes in this pass.
+    // Everything fits, so lanes are unlimited in this pass.
     if most == 0 { 0 } else { u64::MAX }
 }
 
-/// The first offset of these whose frame comes after `seq`, or their end, by halving: frames of a lane are in the order of their seqs.
+/// Returns the first offset in `range` whose frame comes after `seq`, or the end of the range. Uses binary search,
+/// because a lane's frames are in seq order.
 fn first_after(index: &Index, lane: Lane, within: Range<Offset>, seq: Seq) -> Result<Offset, IndexError> {
     let (from, to) = (within.start, within.end);
     let last = if from < to { index.read_lane(lane, Offset(to.0 - 1), 1)?.pop() } else { None };
     if last.is_some_and(|last| last.seq <= seq) {
-        // As mostly.
+        // Common case: the whole range is at or below `seq`.
         return Ok(to);
     }
     let (mut low, mut high) = (from, to);
@@ -205,7 +209,7 @@ fn first_after(index: &Index, lane: Lane, within: Range<Offset>, seq: Seq) -> Re
     Ok(low.min(to))
 }
 
-/// The bytes of the frames that end within these offsets.
+/// Returns the total size of the frames that end within `range`.
 fn bytes_within(index: &Index, lane: Lane, within: Range<Offset>) -> Result<u64, IndexError> {
     let (mut next, mut bytes) = (within.start, 0);
     while next < within.end {
@@ -224,7 +228,7 @@ fn bytes_within(index: &Index, lane: Lane, within: Range<Offset>) -> Result<u64,
     Ok(bytes)
 }
 
-/// Lets the oldest frames go until no more than `most` bytes are left.
+/// Releases the oldest frames until at most `max_bytes` remain.
 fn cut(index: &Index, lane: Lane, mut part: HeldPart, most: u64) -> Result<HeldPart, IndexError> {
     while part.bytes > most && part.from < part.to {
         let rows = index.read_lane(lane, part.from, ROWS)?;
@@ -257,7 +261,8 @@ mod tests {
     const NOW: Timestamp = Timestamp(100_000_000);
     const ALL: Range<Offset> = Offset(0)..Offset(40);
 
-    /// A lane of 20 frames of two events and 100 bytes each. Of the shard's frames each third is none of the lane's.
+    /// Builds a lane of 20 frames, each with two events and 100 bytes. Every third frame of the shard is not in the
+    /// lane.
     fn lane() -> (Index, (Lane, ShardId)) {
         let index = Index::open(Arc::new(MemoryKeyValue::new())).unwrap();
         let (mut chain, mut next, mut effects) = (Chain::GENESIS, 0, Vec::new());

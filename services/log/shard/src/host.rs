@@ -1,4 +1,4 @@
-//! All shards of a node: opened from what the volume and the index hold, found by id.
+//! Opens a node's shards from the volume and the index, looks them up by ID, and runs their background maintenance.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -26,63 +26,62 @@ use crate::{
     Tails, Totals, frame_effects, tail,
 };
 
-/// How long closing waits for the shards' tasks.
+/// How long `close` waits for the shard tasks to finish.
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
-/// How often it is looked at least whether the index is to be flushed.
+/// Maximum interval between checks of whether the index needs a flush.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// So many volume files are begun between two flushes of the index, and some more while one is under way. A start after a crash reads
-/// them again: at the rate at which a disk writes, the time between flushes alone would be gigabytes.
+/// The index is flushed after this many new volume files, plus those started during the flush. Crash recovery rereads
+/// these files, and a time limit alone would allow gigabytes.
 const FILES_AHEAD: usize = 8;
 
-/// How a host is set up.
+/// Configuration of a [`ShardHost`].
 #[derive(Clone, Copy, Debug)]
 pub struct HostConfig {
-    /// This node.
     pub me: NodeId,
-    /// How often it has started on its disk.
+    /// Number of times that the node has started on this disk.
     pub boot: Boot,
-    /// Its region's incarnation.
+    /// This node's region and its current incarnation.
     pub home: Origin,
-    /// How many shards that has.
+    /// Number of shards of the local origin.
     pub shards: u16,
-    /// Bytes of newest frames kept in memory, over all shards.
+    /// Bytes of recent frames cached in memory, across all shards.
     pub tail_bytes: usize,
-    /// Idempotent producers kept in memory, for each shard.
+    /// Number of idempotent producers cached in memory for each shard.
     pub producers: usize,
-    /// How often the index is flushed at least, so that a restart replays little.
+    /// Maximum interval between index flushes, which bounds the replay after a restart.
     pub flush_every: Duration,
-    /// After how long without frames the volume is told how far a shard is applied, so that a crash forgets none of it.
+    /// Idle time after which a shard writes its applied mark to the volume, so that the mark survives a crash.
     pub mark_after: Duration,
 }
 
-/// What a node's volume takes.
+/// Disk usage of a node's volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VolumeUse {
-    /// Bytes that its files hold.
+    /// Total size of the volume's files.
     pub bytes: u64,
-    /// Of these, what nobody needs any more.
+    /// The part of `bytes` that is no longer needed.
     pub dead_bytes: u64,
-    /// Bytes that were written since the start.
+    /// Bytes written since startup.
     pub written_bytes: u64,
-    /// Files that were released and used again since the start.
+    /// Number of released files that were reused since startup.
     pub reused_files: u64,
 }
 
-/// Why a host does not open.
+/// An error from opening a host or a shard.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The index cannot be read.
     #[error(transparent)]
     Index(#[from] IndexError),
-    /// The node ends.
+    /// The node is shutting down.
     #[error("this node is closing its shards")]
     Closed,
-    /// What stands for dropped frames cannot be read.
+    /// A checkpoint frame cannot be decoded.
     #[error("frame {1} of shard {0}: {2}")]
     Checkpoint(ShardId, Seq, &'static str),
 }
 
-/// What tasks share.
+/// Resources shared by all shard tasks.
 struct Parts {
     config: HostConfig,
     index: Arc<Index>,
@@ -98,27 +97,29 @@ struct Parts {
     tails: Arc<Tails>,
 }
 
-/// The shards of a node.
+/// Owns all shards of a node.
 pub struct ShardHost {
     parts: Parts,
     shards: Mutex<HashMap<ShardId, ShardHandle>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     promises: BTreeMap<ShardId, LeaderEpoch>,
-    /// Damage hides what it held: a shard of which nothing was found may have been there.
+    /// Whether the volume has a damaged area with unknown contents. A shard with no recovered data may have been stored
+    /// there.
     hidden: bool,
-    /// Set with the lock on the shards: one that is asked for later would be opened as if nothing were known of it.
+    /// Set while `shards` is locked. Without it, a shard requested after closing would be opened as an empty one.
     closed: AtomicBool,
     drop_now: tokio::sync::Notify,
 }
 
 impl ShardHost {
-    /// Opens every shard that is at home here or that the volume or the index knows, on the current tokio runtime.
-    /// `fatal` ends the process: it is called where going on could break a law. `traces` hears of each batch that is stored here
-    /// under this node's lead.
+    /// Opens the local origin's shards, and every shard known to the volume or the index, on the current tokio runtime.
+    ///
+    /// `on_fatal` must end the process: it is called when continuing could violate an invariant. `traces` is notified
+    /// of each batch that this node stores as leader.
     ///
     /// # Errors
-    /// [`OpenError`]. A shard that is damaged above its applied mark opens, serves what is applied, and is in doubt; below
-    /// it, it goes on without the frames that are damaged, until they are repaired.
+    /// [`OpenError`]. Damage is not an error. A shard that is damaged above its applied mark serves its applied frames
+    /// and is in doubt. A shard that is damaged below the mark runs without the damaged frames until they are repaired.
     #[allow(clippy::too_many_arguments)]
     pub fn open(
         config: HostConfig,
@@ -214,7 +215,8 @@ impl ShardHost {
                 }
             };
             if frame.header.kind == FrameKind::Checkpoint {
-                // It was taken once all before it was applied, so that may be applied again.
+                // A checkpoint is installed only after all earlier frames are applied, so they can safely be applied
+                // again.
                 let before: Vec<FrameEffects> = unapplied.drain(..).map(|frame| frame.effects).collect();
                 index.apply(shard, &before)?;
                 let run = Dropped::of(&frame).map_err(|what| OpenError::Checkpoint(shard, seq, what))?;
@@ -274,19 +276,20 @@ impl ShardHost {
         Ok(handle)
     }
 
-    /// What a past incarnation had not applied goes, before anybody sees it.
+    /// Truncates the unapplied frames of a past incarnation before any reader can see them.
     fn give_up(&self, shard: ShardId, from: Seq) {
         tracing::warn!(%shard, %from, "the shard's incarnation has ended: discarding local frames above the applied mark");
         let entries = vec![Entry::Truncation { shard, from }];
         self.parts.writer.submit(Submission { shard, entries, done: Box::new(|_| {}) });
     }
 
-    /// A shard that is open.
+    /// Returns the shard if it is open.
     pub fn get(&self, shard: ShardId) -> Option<ShardHandle> {
         self.shards.lock().get(&shard).cloned()
     }
 
-    /// A shard, opened empty if nothing is held of it yet: another origin's that is to be mirrored.
+    /// Returns the shard, opening it empty if this node has no data for it yet. Used to start mirroring another
+    /// origin's shard.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -306,40 +309,40 @@ impl ShardHost {
         Ok(handle)
     }
 
-    /// The shard of a partition of a stream that this region is the origin of.
+    /// Returns the ID of the shard that stores the local origin's lane of a partition.
     pub fn home_shard_id(&self, stream: StreamId, partition: Partition) -> ShardId {
         let no = meridian_types::shard_of(stream, partition, self.parts.config.shards);
         ShardId { origin: self.parts.config.home, no }
     }
 
-    /// That shard, if it is open here.
+    /// Returns the shard that stores the local origin's lane of a partition, if it is open on this node.
     pub fn home_shard(&self, stream: StreamId, partition: Partition) -> Option<ShardHandle> {
         self.get(self.home_shard_id(stream, partition))
     }
 
-    /// Every open shard, by id.
+    /// Returns all open shards, sorted by ID.
     pub fn all(&self) -> Vec<ShardHandle> {
         let mut all: Vec<ShardHandle> = self.shards.lock().values().cloned().collect();
         all.sort_by_key(|handle| handle.id);
         all
     }
 
-    /// This node.
     pub fn me(&self) -> NodeId {
         self.parts.config.me
     }
 
-    /// This region's incarnation.
+    /// Returns this node's region and its current incarnation.
     pub fn home(&self) -> Origin {
         self.parts.config.home
     }
 
-    /// Reads what is applied.
+    /// Returns a reader for the applied frames.
     pub fn reader(&self) -> Reader {
         self.parts.reader.clone()
     }
 
-    /// Stores frames again that are damaged here: in the volume first, then in the index. How many they were.
+    /// Stores verified replacements for damaged frames, first in the volume and then in the index. Returns the number
+    /// of frames.
     ///
     /// # Errors
     /// [`RepairError`].
@@ -347,12 +350,12 @@ impl ShardHost {
         self.parts.reader.store_again(&self.parts.writer, proven).await
     }
 
-    /// How many bytes the volume holds.
+    /// Returns the total size of the volume.
     pub fn stored_bytes(&self) -> u64 {
         self.parts.volume.stored_bytes()
     }
 
-    /// What the volume takes of the disk, and of its time.
+    /// Returns the volume's space and write statistics.
     pub fn volume_use(&self) -> VolumeUse {
         let Parts { index, volume, writer, .. } = &self.parts;
         VolumeUse {
@@ -363,17 +366,17 @@ impl ShardHost {
         }
     }
 
-    /// How many bytes of all shards wait for the volume.
+    /// Returns the bytes that are queued for the volume, across all shards.
     pub fn queued_bytes(&self) -> u64 {
         self.parts.writer.queued_bytes()
     }
 
-    /// The disk is at its reserve: nothing can be appended for now.
+    /// Returns whether the disk is down to its reserve, so that nothing can be appended for now.
     pub fn is_full(&self) -> bool {
         self.parts.writer.is_full()
     }
 
-    /// Flushes the index every so often, and sooner where much is written, for ever.
+    /// Flushes the index periodically, and earlier under heavy writes. Never returns.
     pub async fn keep_flushing(&self) {
         let flush_every = self.parts.config.flush_every;
         let mut ticks = tokio::time::interval(flush_every.min(LOOK_EVERY));
@@ -382,7 +385,8 @@ impl ShardHost {
         let (mut last, mut last_at, mut kept_back) = (Seq::ZERO.0, Instant::now(), 0);
         loop {
             ticks.tick().await;
-            // What a flush leaves waiting is not applied yet, or never will be: that is no reason for the next one.
+            // Files still pending after a flush have frames that are not applied yet, or never will be. They must not
+            // trigger the next flush.
             let waiting = replay_points.waiting();
             kept_back = waiting.min(kept_back);
             if last_at.elapsed() < flush_every && waiting < kept_back + FILES_AHEAD {
@@ -400,7 +404,8 @@ impl ShardHost {
         }
     }
 
-    /// Drops what is not kept any more and gives its room back, for ever. `told` hears what each pass came to.
+    /// Enforces retention and reclaims disk space until a fatal error occurs. Calls `on_report` with the outcome of
+    /// each pass.
     pub async fn keep_dropping(
         &self,
         config: DroppingConfig,
@@ -427,7 +432,7 @@ impl ShardHost {
         }
     }
 
-    /// Has [`ShardHost::keep_dropping`] take its next look at once.
+    /// Makes [`ShardHost::run_cleaner`] start its next pass immediately.
     pub fn drop_now(&self) {
         self.drop_now.notify_one();
     }
@@ -446,18 +451,18 @@ impl ShardHost {
         if due.is_empty() && !dropping.lock().is_worth_releasing() {
             return Ok(());
         }
-        // What is settled is to be applied durably.
+        // Frames must be durably applied before their file is compacted.
         self.flush_index().await;
         let begun = Instant::now();
         for file in due {
-            // The others are due at the next look, too: that is not to wait for all of them.
+            // Do not delay the next scan. The remaining files will still be due then.
             if begun.elapsed() > config.every {
                 break;
             }
             match blocking(dropping, move |dropping| dropping.settle(file)).await {
                 Ok(settled) => told(settled),
                 Err(error @ SettleError::Index(_)) => return Err(error),
-                // The others go all the same.
+                // Continue with the other files.
                 Err(error) => tracing::warn!(file, %error, "failed to reclaim space in a volume file"),
             }
         }
@@ -466,13 +471,13 @@ impl ShardHost {
         }
         self.flush_index().await;
         let gone = blocking(dropping, |dropping| Ok(dropping.release())).await?;
-        // So that the next start begins behind what is gone.
+        // Flush again, so that the next recovery starts after the released files.
         self.flush_index().await;
         tokio::time::sleep(config.grace).await;
         blocking(dropping, move |dropping| Ok(dropping.remove(&gone)?)).await
     }
 
-    /// Flushes the index and waits for it.
+    /// Flushes the index and waits for the flush to complete.
     pub async fn flush_index(&self) {
         let (index, writer) = (self.parts.index.clone(), self.parts.writer.clone());
         let is_damaged = !self.parts.reader.quarantine().first_of_each().is_empty();
@@ -495,7 +500,7 @@ impl ShardHost {
             shards.clear();
         }
         let tasks = std::mem::take(&mut *self.tasks.lock());
-        // Handles that someone still holds keep a task alive: the process ends anyway.
+        // A handle that is still in use keeps its task alive. That is harmless, because the process is exiting.
         let all = futures::future::join_all(tasks);
         if tokio::time::timeout(CLOSE_WITHIN, all).await.is_err() {
             tracing::debug!("some shard tasks are still in use");
@@ -504,18 +509,18 @@ impl ShardHost {
     }
 }
 
-/// Does what blocks beside the runtime.
+/// Runs `work` on the blocking thread pool.
 async fn blocking<T: Default + Send + 'static>(
     dropping: &Arc<Mutex<Dropping>>,
     work: impl FnOnce(&mut Dropping) -> Result<T, SettleError> + Send + 'static,
 ) -> Result<T, SettleError> {
     let dropping = dropping.clone();
     let done = tokio::task::spawn_blocking(move || work(&mut dropping.lock())).await;
-    // Or the node ends.
+    // A join error means that the node is shutting down.
     done.unwrap_or_else(|_| Ok(T::default()))
 }
 
-/// What the index says of a shard's lanes.
+/// The next offsets and totals of a shard's lanes, according to the index.
 #[derive(Default)]
 struct Lanes {
     next: BTreeMap<(StreamId, Partition), Offset>,

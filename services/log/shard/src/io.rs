@@ -1,4 +1,4 @@
-//! All that can happen to a replica, and all that it can want done, on one screen each.
+//! Defines the inputs and effects of the sans-IO replica.
 
 use bytes::Bytes;
 use meridian_batch::Producer;
@@ -10,61 +10,59 @@ use meridian_types::{
 use crate::ReplicaSet;
 use crate::message::{LogPoint, Message};
 
-/// Pairs a publish or a read with its answer. Chosen by the shell, never reused.
+/// Matches a publish or a read with its response. Assigned by the shard's task and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// A validated batch on its way into the log.
+/// A request to append a validated batch.
 #[derive(Clone, Debug)]
 pub struct Publish {
-    /// For the answer.
     pub request: RequestId,
-    /// Whose stream.
+    /// The tenant that owns the stream.
     pub tenant: TenantId,
-    /// Which stream.
     pub stream: StreamId,
-    /// Which partition.
     pub partition: Partition,
-    /// A RecordBatch v2 that `meridian_batch::validate` passed.
+    /// A RecordBatch v2 that passed `meridian_batch::validate`.
     pub batch: Bytes,
-    /// How many events it holds, as validated.
+    /// Number of events in the batch, as validated.
     pub events: u32,
-    /// Its idempotent producer, as validated.
+    /// The batch's idempotent producer, as validated.
     pub producer: Option<Producer>,
-    /// How its partition was chosen; none: not by the keys of its events.
+    /// How the partition was derived from the event keys. `None` if it was not chosen by key.
     pub choice: Option<Choice>,
 }
 
-/// Rows that the log is to keep, as [`KeptRow`](meridian_storage::KeptRow) has them.
+/// A request to store [`KeptRow`](meridian_storage::KeptRow)s in the log.
 #[derive(Clone, Debug)]
 pub struct Keep {
-    /// For the answer.
     pub request: RequestId,
-    /// Whose they are.
+    /// The tenant that owns the rows.
     pub tenant: TenantId,
-    /// What a frame holds of them.
+    /// The rows, encoded as a frame payload.
     pub payload: Bytes,
 }
 
-/// A partition that was chosen by the keys of a batch's events. Where the stream has more partitions by now, the batch is answered if
-/// it is there already, and is not stored.
+/// Describes a partition that was chosen from the keys of a batch's events.
+///
+/// If the stream has gained partitions since then, a duplicate is still acknowledged, but a new batch is not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Choice {
-    /// How many partitions it was chosen among.
+    /// The partition count that the client used to choose the partition.
     pub among: u32,
-    /// How many the stream has.
+    /// The stream's current partition count.
     pub of: u32,
-    /// The producer's batches before are in the partition that the keys had before: one that is not known here goes on in this one.
+    /// Whether the producer's earlier batches are in the keys' previous partition. If so, an unknown producer may
+    /// continue its sequence in this one.
     pub goes_on: bool,
 }
 
 impl Choice {
-    /// Of the partition that the keys have in a stream of so many.
+    /// Describes a choice that was made with the stream's current partition count.
     pub const fn among(partitions: u32) -> Self {
         Self { among: partitions, of: partitions, goes_on: false }
     }
 
-    /// Whether the keys may belong elsewhere by now.
+    /// Returns whether partitions were added since the choice, so that the keys may now map elsewhere.
     pub const fn is_outdated(&self) -> bool {
         self.among < self.of
     }
@@ -73,169 +71,165 @@ impl Choice {
 /// An election that placement has committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Election {
-    /// The leadership; higher than any before.
+    /// The new leader's epoch, which is higher than any earlier one.
     pub epoch: LeaderEpoch,
     /// The elected node.
     pub leader: NodeId,
-    /// The start of the process that was elected: no other one of that node may lead on it.
+    /// The boot of the elected process. No other boot of that node may lead in this epoch.
     pub boot: Boot,
-    /// The replica set under which it leads.
+    /// The replica set for this epoch.
     pub set: ReplicaSet,
 }
 
-/// What happens to a replica.
+/// An event that drives a replica.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Placement begins an election: promise to do nothing in a lower epoch, and say how far this log is.
+    /// Placement has started an election. The replica promises not to act in a lower epoch, and reports its log end.
     Fence {
-        /// The epoch that was begun.
+        /// The epoch of the election.
         epoch: LeaderEpoch,
     },
-    /// The promise of this epoch is synced.
+    /// The promise for this epoch is synced to the volume.
     Promised {
-        /// Which.
         epoch: LeaderEpoch,
     },
-    /// Placement, asked since this process began, has begun no election of this shard above this epoch. A damaged replica
-    /// waits for this, for its promises may be among what is lost: whatever it promised was begun before.
+    /// The latest epoch that placement has started for this shard, queried since this process started.
+    ///
+    /// A damaged replica waits for this, because it may have lost its promises. None of them can be higher than this
+    /// epoch.
     Begun {
-        /// The epoch last begun.
         epoch: LeaderEpoch,
-        /// Nobody was ever elected to lead this shard: no frame of it was ever written.
+        /// Whether the shard has never had a leader, so that no frame was ever written.
         untouched: bool,
     },
-    /// The end of the doubt is synced.
+    /// The record that clears the doubt is synced to the volume.
     Sure,
-    /// The volume says that the log was applied up to there.
+    /// The volume records that the log was applied up to this seq.
     WasApplied(Seq),
-    /// Placement has elected: lead, or follow.
+    /// Placement has elected a leader, so the replica leads or follows.
     Elected(Election),
-    /// The shard's replica set has settled without this node: nothing that is not applied here can count any more.
+    /// The replica set has settled without this node, so its unapplied frames no longer count.
     Removed {
-        /// The epoch last begun.
+        /// The latest epoch that placement has started.
         epoch: LeaderEpoch,
     },
-    /// The connection to the leader is new: what was sent may be lost.
+    /// The connection to the leader was re-established, so earlier messages may be lost.
     Connected,
-    /// Another replica of the shard says something.
+    /// A message from another replica of the shard.
     From {
-        /// Which node.
+        /// The sender.
         node: NodeId,
-        /// What.
         message: Message,
-        /// What [`Replica::must_look_up`] asked for.
+        /// The result of the lookup that [`Replica::required_lookup`] requested.
         ///
-        /// [`Replica::must_look_up`]: crate::Replica::must_look_up
+        /// [`Replica::required_lookup`]: crate::Replica::required_lookup
         held: Option<LogPoint>,
     },
     /// A client's batch.
     Publish(Publish),
-    /// What this region keeps of its consumer groups.
+    /// Rows with the state of this region's consumer groups.
     Keep(Keep),
-    /// A client wants to know what is committed now, wherever else it was published.
+    /// A linearizable read of the committed mark.
     Read {
-        /// For the answer.
         request: RequestId,
     },
     /// A frame that the origin committed, from a mirror link.
     Copy {
-        /// The leadership of this copy that the link asked it for: what the one before was given, it perhaps did not take.
+        /// The mirror's epoch when the link requested the frame. Frames sent in an earlier epoch may not have been
+        /// appended.
         epoch: LeaderEpoch,
-        /// The frame.
         frame: Frame,
     },
     /// This node's volume has synced this frame, and all before it.
     Flushed {
-        /// Its seq.
         seq: Seq,
-        /// Its chain: another frame may be there now.
+        /// The frame's chain hash. It detects that another frame has since replaced this one.
         chain: Chain,
     },
-    /// The index has the effects up to there.
+    /// The index has applied all frames up to this seq.
     Applied(Seq),
-    /// Frames that were dropped where this log is copied from are left out here too: volume and index go on behind them.
+    /// The volume and the index have skipped a run of frames that the sender had dropped.
     Skipped(Dropped),
 }
 
-/// A publish that is committed.
+/// The acknowledgement of a committed publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
-    /// Where.
+    /// The lane that stores the batch.
     pub lane: Lane,
-    /// The offset of the first event; of a duplicate, its original's.
+    /// The offset of the first event. For a duplicate, this is the original batch's offset.
     pub base_offset: Offset,
     /// The frame's position in the shard.
     pub seq: Seq,
-    /// The frame's hlc.
+    /// The frame's HLC timestamp.
     pub hlc: Hlc,
-    /// It was there already.
+    /// Whether the batch was already stored.
     pub duplicate: bool,
 }
 
-/// A publish that got no offset.
+/// The reason why a publish was not assigned an offset.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Reject {
-    /// This replica does not lead, or has not yet applied through its epoch's first frame. A retry finds the leader.
+    /// This replica is not the leader, or has not yet applied the first frame of its epoch. A retry finds the leader.
     #[error("the shard currently has no leader on this node; try again")]
     NotLeader,
-    /// A newer epoch of the producer has written.
+    /// The producer has already written with a newer epoch.
     #[error("producer epoch {got} is fenced by epoch {current}; initialise a new producer")]
     ProducerFenced {
-        /// Of the batch.
+        /// The batch's producer epoch.
         got: ProducerEpoch,
-        /// The highest seen.
+        /// The highest epoch seen for the producer.
         current: ProducerEpoch,
     },
-    /// Nothing is known of the producer, yet the batch is not its first.
+    /// The producer is unknown, but the batch is not its first.
     #[error(
         "this producer's state has expired, so a retry cannot be distinguished from a new batch; \
          initialise a new producer"
     )]
     ProducerExpired,
-    /// Neither the next sequence nor that of a remembered batch.
+    /// The sequence is neither the next one nor that of a recent batch.
     #[error("sequence {got} is out of order: expected {expected}, or a retry of a recent batch")]
     OutOfSequence {
-        /// Of the batch.
+        /// The batch's first sequence.
         got: i32,
-        /// The next.
+        /// The producer's next sequence.
         expected: i32,
     },
-    /// The batch is not in this partition, and its events' keys may belong to another by now.
+    /// The batch is not stored in this partition, and its keys may now map to another one.
     #[error(
         "the stream now has {partitions} partitions, but the batch was partitioned for fewer; nothing was stored"
     )]
     PartitionsChanged {
-        /// How many there are.
+        /// The stream's current partition count.
         partitions: u32,
-        /// It is its producer's next one here.
+        /// Whether the batch is its producer's next one in this partition.
         is_next: bool,
     },
-    /// A part of this shard's log is damaged here, and nobody leads it; nothing is appended behind it.
+    /// Part of the log is damaged on this node and the shard has no leader, so nothing can be appended.
     #[error("part of this shard's log is damaged on this node; appends are rejected until it is repaired")]
     Damaged,
 }
 
-/// Why a copy takes no frame any more. Nothing was appended.
+/// The reason why a replica stopped accepting replicated frames. The offending frame was not appended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CopyFault {
-    /// The frame does not follow what this copy holds: the copies differ.
+    /// The frame does not continue this replica's hash chain, so the logs have diverged.
     #[error("frame {seq} does not follow this replica's frame {last}: the hash chains differ")]
     ChainDiffers {
-        /// The frame's.
+        /// The seq of the received frame.
         seq: Seq,
-        /// The copy's last.
+        /// The seq of this replica's last frame.
         last: Seq,
     },
-    /// The frame breaks the order of its own log.
+    /// The frame violates the ordering rules of its log.
     #[error("frame {seq} is out of order in its log: {what}")]
     OutOfOrder {
-        /// The frame's.
+        /// The seq of the received frame.
         seq: Seq,
-        /// What it breaks.
+        /// The rule that the frame violates.
         what: &'static str,
     },
-    /// The region's leader of the shard lacks what this replica knows to be committed: the logs differ where they must
-    /// not.
+    /// The shard's leader lacks a frame that this replica knows is committed, so the logs have diverged.
     #[error("the leader does not have frame {seq}, which is committed")]
     LeaderLacks {
         /// The committed frame.
@@ -243,92 +237,86 @@ pub enum CopyFault {
     },
 }
 
-/// What a replica answers to a fence.
+/// A replica's response to a fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceAnswer {
-    /// The promise is synced, and so is the log up to here.
+    /// The promise is synced, and so is the log up to `end`.
     Promised {
-        /// What was promised.
+        /// The promised epoch.
         epoch: LeaderEpoch,
-        /// The end of the log; of a damaged one, the end of what is sure.
+        /// The end of the log. For a damaged log, the end of the part that is known to be intact.
         end: LogEnd,
-        /// Damage may hide frames from here on: this replica cannot lead, and is not counted as lacking them.
+        /// Damage may hide frames from this seq on. The replica cannot lead, and does not count as lacking those
+        /// frames.
         unsure_from: Option<Seq>,
     },
-    /// More was promised before.
+    /// The replica has already promised a higher epoch, or has acted in this one.
     Refused {
-        /// What was asked.
+        /// The epoch of the fence.
         epoch: LeaderEpoch,
-        /// What was promised.
+        /// The replica's highest promised epoch.
         promised: LeaderEpoch,
     },
 }
 
-/// What a replica wants done, in this order. `effects.rs` and `task.rs` execute it; nothing else does.
+/// An action that a replica requests. Effects are executed in order, and only by `effects.rs` and `task.rs`.
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// Queue this frame for the volume.
     Append(Frame),
     /// Queue a truncation for the volume: every frame after this point is dropped, whether it is written yet or not.
     Truncate {
-        /// The last frame that stays. Once the truncation is synced, so is this.
+        /// The last frame to keep. It counts as synced once the truncation is.
         after: LogPoint,
     },
-    /// Queue this promise for the volume; say [`Input::Promised`] once it is synced.
+    /// Queue this promise for the volume, and send [`Input::Promised`] once it is synced.
     Promise(Promise),
-    /// Queue for the volume that from there on this log may lack what was reported as flushed; none: that is over, and
-    /// [`Input::Sure`] is to be said once it is synced.
+    /// Queue a record that the log may lack frames that it reported as flushed. If `from` is `None`, the record clears
+    /// the doubt: send [`Input::DoubtCleared`] once it is synced.
     Doubt {
         /// The first seq in doubt.
         from: Option<Seq>,
     },
-    /// Answer those who fenced.
+    /// Respond to the pending fence requests.
     Answer(FenceAnswer),
-    /// Bring the effects of the frames up to there into the index, in one batch, with the mark.
+    /// Apply the frames up to `through` to the index, in one batch together with the applied mark.
     Apply {
-        /// The last frame.
+        /// The last frame to apply.
         through: Seq,
     },
-    /// Say this to another replica. It may be lost: whoever waits for an answer asks again on a new connection.
+    /// Send a message to another replica. It may be lost, so a replica that awaits a response asks again on a new
+    /// connection.
     Send {
-        /// Which node.
         to: NodeId,
-        /// What.
         message: Message,
     },
-    /// From now on send this node every frame of this log after that one, applied or not, and the committed mark. It
-    /// replaces an earlier feed of that node.
+    /// Stream the committed mark and every frame after `after`, applied or not, to a follower. Replaces any earlier
+    /// feed to that node.
     Feed {
-        /// Which node.
         to: NodeId,
-        /// The leadership to name.
+        /// The leader epoch to send with the frames.
         epoch: LeaderEpoch,
-        /// The last frame that it has.
+        /// The last frame that the follower has.
         after: Seq,
     },
-    /// The leadership has ended: feed nobody.
+    /// Stop all feeds, because this node no longer leads.
     StopFeeding,
-    /// Answer a publish: it is committed.
+    /// Acknowledge a committed publish.
     Ack {
-        /// Which.
         request: RequestId,
-        /// Where it is.
         ack: Ack,
     },
-    /// Answer a publish or a read: nothing came of it.
+    /// Reject a publish or a read, which had no effect.
     Reject {
-        /// Which.
         request: RequestId,
-        /// Why.
         reject: Reject,
     },
-    /// Answer a read: everything that was acknowledged before it was asked is at or below this.
+    /// Respond to a read. Every publish acknowledged before the read arrived is at or below `committed`.
     Readable {
-        /// Which.
         request: RequestId,
-        /// The committed end.
+        /// The committed mark.
         committed: Seq,
     },
-    /// Fault the link that this copy is fed by, raise the alarm, append nothing more.
+    /// Mark the link that feeds this replica as faulted, raise the alarm, and stop appending.
     Fault(CopyFault),
 }

@@ -1,8 +1,8 @@
-//! What of a lane is kept: from which offset on.
+//! Computes the first offset of a lane that its stream's retention settings keep.
 //!
-//! In: what its stream's owner chose, what the lane holds, and the time. Out: the first offset that stays. Time is when the bus received an event;
-//! no producer's clock counts. Must never drop what is younger than its retention, or more than leaves the bytes that are to be kept. What is
-//! past that may be [held](crate::Held) for others; what somebody trimmed or deleted is not.
+//! Age is measured from when the bus received an event, never by a producer's clock. Retention never deletes events
+//! within the age limit, or so many that less than the byte limit remains. Expired events may still be
+//! [held](crate::RetentionHolds) for others, but trimmed or deleted events are not.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,30 +13,30 @@ use meridian_types::{Cursor, Lane, Offset, StreamId, Timestamp};
 
 use crate::{ReadError, Reader};
 
-/// What is kept of a stream here.
+/// The retention settings that apply to each lane of a stream on this node.
 #[derive(Clone, Debug, Default)]
 pub struct Keeping {
-    /// Events are kept for so long; none: for ever.
+    /// How long events are retained. `None` means no age limit.
     pub age: Option<Duration>,
-    /// The newest so many payload bytes of each lane are kept; none: all.
+    /// Payload bytes of the newest events that each lane retains. `None` means no size limit.
     pub bytes: Option<u64>,
-    /// Somebody has trimmed the stream up to there.
+    /// The cursor up to which the stream was explicitly trimmed.
     pub trimmed: Option<Cursor>,
-    /// Nothing is kept.
+    /// Whether the stream is deleted, so that nothing is retained.
     pub is_deleted: bool,
 }
 
-/// Tells what is kept of a stream; none: everything, for now.
+/// Returns the retention settings of a stream. `None` means that everything is retained for now.
 pub type KeepingOf = Arc<dyn Fn(StreamId) -> Option<Keeping> + Send + Sync>;
 
-/// Rows that are looked at in one go.
+/// Number of index rows read at a time.
 const ROWS: usize = 1024;
 
 impl Keeping {
-    /// The first offset of a lane that stays.
+    /// Returns the first offset of a lane that is retained.
     ///
     /// # Errors
-    /// The index or a frame's header cannot be read.
+    /// Fails if the index or a frame header cannot be read.
     pub fn start(
         &self,
         reader: &Reader,
@@ -64,7 +64,7 @@ impl Keeping {
     }
 }
 
-/// Leaves at least so many bytes.
+/// Returns the latest start offset that leaves at least `retained_bytes` in the lane.
 fn start_by_bytes(index: &Index, lane: Lane, state: &LaneState, most: u64) -> Result<Offset, ReadError> {
     let (mut start, mut held) = (state.start, state.bytes.saturating_sub(state.dropped_bytes));
     while held > most {
@@ -84,7 +84,8 @@ fn start_by_bytes(index: &Index, lane: Lane, state: &LaneState, most: u64) -> Re
     Ok(start)
 }
 
-/// The first frame that came after `since`, by halving: time rises within a lane.
+/// Returns the offset of the first frame received after `cutoff`. Uses binary search, because time never decreases
+/// within a lane.
 fn start_by_age(
     reader: &Reader,
     lane: Lane,
@@ -97,9 +98,9 @@ fn start_by_age(
     }
     let (mut low, mut high) = (start, state.end);
     while low < high {
-        // First the oldest: mostly it stays.
+        // Check the oldest frame first, because it has usually not expired.
         let middle = if low == start { low } else { Offset(low.0 + (high.0 - low.0) / 2) };
-        // Offsets that were dropped where this copy came from lead to the frame behind them, or to none.
+        // An offset that the mirror's source had dropped resolves to the next frame, or to none.
         let Some(frame) = reader.index().read_lane(lane, middle, 1)?.pop() else {
             high = middle;
             continue;

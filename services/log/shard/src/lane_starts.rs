@@ -1,6 +1,6 @@
-//! Where lanes begin on this node: they lose their oldest events, and it is known when the first that is left was received.
+//! Trims the oldest events of a lane, and caches when each lane's first remaining event was received.
 //!
-//! In: how far a lane is not kept any more. Out: what that came to. Must never decide what is kept.
+//! This module does not decide what is retained.
 
 use std::collections::HashMap;
 
@@ -9,17 +9,18 @@ use meridian_types::{Lane, Offset, Timestamp};
 
 use crate::Reader;
 
-/// When the first event of each lane was received, as far as somebody has asked.
+/// Caches the time at which each lane's first event was received. Filled on demand.
 #[derive(Debug, Default)]
 pub(crate) struct OldestEvents(HashMap<Lane, (Offset, Timestamp)>);
 
 impl OldestEvents {
-    /// Of a lane that begins at an offset, if that is known already.
+    /// Returns the cached receive time, if the lane still begins at `start`.
     pub fn known(&self, lane: Lane, start: Offset) -> Option<Timestamp> {
         self.0.get(&lane).filter(|(first, _)| *first == start).map(|(_, received)| *received)
     }
 
-    /// Of a lane that begins at an offset; none: it has no events, or the first is damaged and is repaired before.
+    /// Returns when the event at `start` was received. `None` if the lane is empty, or its first frame is damaged and
+    /// must be repaired first.
     pub fn received(
         &mut self,
         reader: &Reader,
@@ -39,7 +40,7 @@ impl OldestEvents {
     }
 }
 
-/// Drops what a lane has before an offset, in whole frames.
+/// Deletes the whole frames of a lane that end at or before the offset `before`.
 pub(crate) fn drop_before(
     reader: &Reader,
     lane: Lane,

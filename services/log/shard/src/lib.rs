@@ -1,10 +1,10 @@
-//! One shard's log on one node: a sans-IO replica, and the task that executes its effects.
+//! Implements a shard's log on one node: a sans-IO replica, and the task that executes its effects.
 //!
-//! In: batches to publish, frames of other origins' shards to copy, flush reports, leaderships. Out: frames for the
-//! volume, frames for the index, acknowledgements. The core ([`Replica`]) never sees a clock, a socket or a file; the
-//! task ([`ShardHandle`]) never decides.
+//! A shard receives publishes, mirrored frames, flush reports and election results. It produces frames for the volume
+//! and the index, and acknowledgements. The core ([`Replica`]) never touches a clock, a socket or a file, and the task
+//! behind [`ShardHandle`] makes no decisions.
 //!
-//! The order of a replica's marks (docs/internals/invariants.md), checked by [`Marks`] after every step:
+//! [`Marks`] checks the order of a replica's marks after every step (docs/internals/invariants.md):
 //!
 //! ```text
 //! trimmed ≤ checkpointed ≤ applied ≤ min(committed, flushed)        max(committed, flushed) ≤ appended (leader)

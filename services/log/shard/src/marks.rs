@@ -1,4 +1,4 @@
-//! How far a replica is, and the order that its marks keep.
+//! Defines the marks that track a replica's progress, and checks their order.
 
 use meridian_types::Seq;
 
@@ -11,22 +11,24 @@ pub struct Marks {
     pub appended: Seq,
     /// The last frame on stable storage here.
     pub flushed: Seq,
-    /// The last frame on stable storage at a majority, counted only once a frame of the leader's epoch is.
+    /// The last frame on stable storage at a majority. It advances only once a majority has a frame of the leader's
+    /// epoch.
     pub committed: Seq,
     /// The last frame whose effects are in the index.
     pub applied: Seq,
 }
 
 impl Marks {
-    /// Nothing is applied that this node has not flushed, or a power cut leaves an index that points past its volume.
+    /// Returns the last frame that may be applied. It must be flushed locally, or a power loss could leave an index
+    /// that points past the end of the volume.
     pub fn applicable(&self) -> Seq {
         rules::applicable(self.committed, self.flushed)
     }
 
-    /// Holds the marks to their order. A breach is a bug and ends the process before it can be acknowledged.
+    /// Checks the order of the marks. A violation is a bug, and ends the process before anything is acknowledged.
     ///
     /// # Panics
-    /// On a breach.
+    /// Panics if the marks are out of order.
     pub fn check(&self) {
         assert!(self.applied <= self.applicable(), "applied ≤ min(committed, flushed): {self:?}");
         assert!(

@@ -1,113 +1,109 @@
-//! What the replicas of a shard say to each other (docs/internals/replication.md). Each word names the leadership in which it was said, and
-//! counts in no other. Nothing here relies on the order in which words arrive, or on each arriving once.
+//! Defines the messages between the replicas of a shard (docs/internals/replication.md).
+//!
+//! Each message is valid only in the leader epoch that it carries. The protocol tolerates reordered, duplicated and
+//! lost messages.
 
 use meridian_storage::{Chain, Frame};
 use meridian_types::{LeaderEpoch, LogEnd, LogEpoch, Seq, SetVersion};
 
-/// A frame's place in a history: two logs that have the same point agree on everything before it.
+/// Identifies a frame in a log's history. Two logs that contain the same point agree on everything before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogPoint {
-    /// Its seq; [`Seq::ZERO`] is the point before the first frame.
+    /// The frame's seq. [`Seq::ZERO`] is the point before the first frame.
     pub seq: Seq,
-    /// Its log epoch.
+    /// The frame's log epoch.
     pub epoch: LogEpoch,
-    /// Its chain.
+    /// The frame's chain hash.
     pub chain: Chain,
 }
 
 impl LogPoint {
-    /// Before the first frame of every log.
+    /// The point before the first frame of every log.
     pub const START: Self = Self { seq: Seq::ZERO, epoch: LogEpoch(0), chain: Chain::GENESIS };
 
-    /// What elections compare.
+    /// Returns the epoch and seq, which elections compare.
     pub fn end(self) -> LogEnd {
         LogEnd { epoch: self.epoch, seq: self.seq }
     }
 }
 
-/// One word between two replicas.
+/// A message between two replicas of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Leader: I lead now. A question that came before it did was not answered.
+    /// From the leader: announces its leadership. Probes that arrived before it became leader were not answered.
     Leads {
-        /// The leadership.
         epoch: LeaderEpoch,
     },
-    /// Follower: do you have this? Its first word is its log's end.
+    /// From a follower: asks whether the leader has `point`. The first probe is for the follower's log end.
     Probe {
-        /// The leadership that it follows.
+        /// The epoch of the leader that the sender follows.
         epoch: LeaderEpoch,
-        /// Pairs the answer with the question: an answer to an earlier one must not truncate.
+        /// Matches the response to the probe. A response to an earlier probe must not cause a truncation.
         attempt: u32,
-        /// The point asked about.
         at: LogPoint,
-        /// Damage may have cost this log what it had reported as flushed: nothing that it reported before counts.
+        /// Whether damage may have destroyed frames that the follower reported as flushed. If so, its earlier reports
+        /// are void.
         doubt: bool,
-        /// It is known to be committed, or to be the leader's: one that has dropped that frame since need not see whether it is the same.
+        /// Whether `point` is known to be committed or to come from this leader. If so, a leader that has since dropped
+        /// the frame need not compare it.
         applied: bool,
     },
-    /// Leader: no; below this there may be one that we share.
+    /// From the leader: it does not have the probed point. A common point may exist at or below `leader_point`.
     Mismatch {
-        /// The leadership.
         epoch: LeaderEpoch,
-        /// Of the probe.
+        /// The attempt number of the probe.
         attempt: u32,
-        /// The leader's newest frame that is neither of a higher seq than the probe's, nor of a higher epoch.
+        /// The leader's newest frame whose seq and epoch do not exceed those of the probe.
         mine: LogPoint,
     },
-    /// Leader: yes; truncate what you have beyond it, and take what follows.
+    /// From the leader: it has the probed point. The follower truncates its log after that point and appends the frames
+    /// that follow.
     Match {
-        /// The leadership.
         epoch: LeaderEpoch,
-        /// Of the probe.
+        /// The attempt number of the probe.
         attempt: u32,
-        /// The last point in common.
+        /// The last point that both logs have.
         at: LogPoint,
-        /// The last frame of the leader's log; none: a leader of an older build does not say.
+        /// The last frame of the leader's log. `None` if the leader runs an older build that does not send it.
         end: Option<Seq>,
     },
-    /// Leader: what follows.
+    /// From the leader: the next frames of the log.
     Frames {
-        /// The leadership.
         epoch: LeaderEpoch,
-        /// In order.
+        /// Consecutive frames, in seq order.
         frames: Vec<Frame>,
-        /// How far all of it is committed.
+        /// The leader's committed mark.
         committed: Seq,
     },
-    /// Leader: how far all of it is committed.
+    /// From the leader: its committed mark.
     Committed {
-        /// The leadership.
         epoch: LeaderEpoch,
         /// The last committed frame.
         seq: Seq,
     },
-    /// Follower: this much of what we have in common is on stable storage here.
+    /// From a follower: how much of the common log it has on stable storage.
     Flushed {
-        /// The leadership.
         epoch: LeaderEpoch,
-        /// The replica set under which it counts.
+        /// The version of the replica set that the report counts for.
         set: SetVersion,
-        /// How far.
+        /// The last flushed frame that is known to match the leader's log.
         seq: Seq,
     },
-    /// Leader: do I still lead?
+    /// From the leader: asks followers to confirm that it still leads.
     Confirm {
-        /// The leadership.
         epoch: LeaderEpoch,
-        /// Which question.
+        /// The number of the confirmation round.
         round: u64,
     },
-    /// Follower: I have promised nothing higher.
+    /// From a follower: it has not promised a higher epoch.
     Confirmed {
-        /// The leadership.
         epoch: LeaderEpoch,
-        /// Which question.
+        /// The confirmation round that this message answers.
         round: u64,
     },
-    /// Either: I have promised more than your leadership; it is over.
+    /// From any replica: it has promised a higher epoch, so the recipient's epoch is over.
     Fenced {
-        /// What was promised.
+        /// The sender's highest promised epoch.
         promised: LeaderEpoch,
     },
 }

@@ -1,30 +1,33 @@
-//! What a shard is opened with: what recovery found of it in the volume, held against what the index has applied.
+//! Plans how to open a shard, by comparing the frames recovered from the volume with the index's applied mark.
 //!
-//! In: both. Out: what is quarantined, from where on its log is in doubt, what is replayed, and what is given up. Must never
-//! take a frame for lost that is applied: what is applied was committed, and its effects are in the index.
+//! The plan says which frames are quarantined, in doubt, replayed or discarded. An applied frame is never treated as
+//! lost: it was committed, and its effects are in the index.
 
 use meridian_storage::{Place, RecoveredShard, SeqRanges};
 use meridian_types::{Incarnation, LeaderEpoch, Origin, Seq, ShardId};
 
-/// See the module.
+/// The recovery actions needed to open a shard.
 #[derive(Debug, Default)]
 pub struct Opening {
-    /// Applied frames that are damaged: no read gives them out before they are repaired.
+    /// Applied frames that are damaged. They are not served until they are repaired.
     pub damaged: SeqRanges,
-    /// From where on frames may be missing, or be others than were stored last: [`crate::Replica::set_unsure`].
+    /// The first seq from which frames may be missing or stale. See [`crate::Replica::set_doubt`].
     pub unsure: Option<Seq>,
-    /// A promise may be hidden: [`crate::Replica::set_promise_hidden`].
+    /// Whether damage may hide a promise. See [`crate::Replica::set_promise_maybe_lost`].
     pub promise_hidden: bool,
-    /// What the volume holds beyond the applied mark, in order.
+    /// The frames in the volume above the applied mark, in order.
     pub replay: Vec<(Seq, Place)>,
-    /// Everything from there on is to be truncated in the volume.
+    /// The first seq to truncate from the volume.
     pub give_up: Option<Seq>,
-    /// What is damaged, for people.
+    /// A description of the damage, for log messages.
     pub why: Option<&'static str>,
 }
 
 impl Opening {
-    /// Of a shard that is applied up to `applied`. `hidden`: damage hides what shards it held. `is_past`: see [`Opening::is_past`].
+    /// Plans the opening of a shard that is applied up to `applied`.
+    ///
+    /// `has_hidden_damage` means that the volume has a damaged area with unknown contents. For `is_past`, see
+    /// [`OpenPlan::is_past_incarnation`].
     pub fn of(found: Option<&RecoveredShard>, applied: Seq, hidden: bool, is_past: bool) -> Self {
         let mut opening = Self::default();
         match found {
@@ -47,8 +50,11 @@ impl Opening {
         opening
     }
 
-    /// Whether this region wrote the shard under an incarnation that is over, and this disk was not opened since it is. What is
-    /// promised tells: it takes frames only once it has promised, and what it takes since then was committed.
+    /// Returns whether the shard belongs to an ended incarnation of this region, and this disk has not been opened
+    /// since it ended.
+    ///
+    /// The promised epoch shows this: a replica accepts frames only after a promise, and all frames accepted since the
+    /// incarnation ended were committed.
     pub fn is_past(shard: ShardId, home: Origin, promised: LeaderEpoch) -> bool {
         let next =
             Origin { incarnation: Incarnation(shard.origin.incarnation.0.saturating_add(1)), ..shard.origin };
@@ -60,7 +66,7 @@ impl Opening {
         for range in &found.missing {
             self.damaged.insert(*range.start()..=applied.min(*range.end()));
         }
-        // Of what is above the mark nothing may be applied past a hole.
+        // Above the applied mark, nothing after a hole may be applied.
         if let Some(range) = found.missing.iter().find(|range| *range.end() > applied) {
             let from = (*range.start()).max(applied.next());
             self.doubt(from, "the volume is damaged: frames of this shard are missing");
@@ -76,7 +82,7 @@ impl Opening {
             );
         }
         if let Some(from) = found.unsure_from {
-            // Acknowledged frames may be among what is hidden: to append here could begin a second history.
+            // The damage may hide acknowledged frames, so appending here could fork the log.
             let from = from.max(applied.next());
             self.doubt(from, "the volume is damaged: frames of this shard may be in the damaged part");
         }
@@ -93,8 +99,9 @@ impl Opening {
             );
         }
         if is_past {
-            // Whether what is above the mark was committed nobody can say any more, so none of it may reach another region
-            // (law 4). What had reached one comes back from there. The index may be behind what the volume says of it.
+            // Frames above the mark can no longer be proven committed, so none of them may reach another region
+            // (invariant 4). Those that already did are mirrored back from there. The index's mark may lag behind the
+            // one in the volume.
             let known = found.applied.max(applied);
             self.replay = found.frames.iter().copied().take_while(|(seq, _)| *seq <= known).collect();
             self.give_up = (end > known).then_some(known.next());
@@ -103,7 +110,7 @@ impl Opening {
         }
     }
 
-    /// A replayed frame cannot be read, or does not follow: so it is from there on.
+    /// Puts the log in doubt from `seq`, where a replayed frame is unreadable or does not follow its predecessor.
     pub fn breaks_at(&mut self, seq: Seq) {
         self.doubt(
             seq,
@@ -183,7 +190,7 @@ mod tests {
         assert_eq!(ranges(&Opening::of(None, Seq(4), false, false)), [(1, 4)]);
     }
 
-    /// As a frame that was hidden, and stored again: the log was truncated to it, so nothing can be missing after it.
+    /// A hidden frame was stored again and the log was truncated to it, so nothing after it can be missing.
     #[test]
     fn a_truncated_log_is_not_short() {
         let place = Place { file: 1, at: 4096, len: 100 };

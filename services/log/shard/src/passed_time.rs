@@ -1,29 +1,29 @@
-//! The time by which events are dropped. A clock that jumps ahead by more than a day is not believed for a day: then it was right, or nobody has
-//! mended it.
+//! Provides the time that retention uses, protected against clock jumps.
 //!
-//! In: what the clock says, and how much time has passed. Out: the time to go by. The day counts while the node runs, over restarts too: one that is
-//! started anew every day comes to its end as well. Must never go by a clock that has just jumped.
+//! If the system clock jumps ahead by more than a day, elapsed time is used instead for one day. After that the clock
+//! is trusted, whether it is right or was never corrected. The day counts running time and persists across restarts, so
+//! it also ends on a node that restarts daily.
 
 use std::time::{Duration, Instant};
 
 use meridian_storage::index::{CursorKind, Index, IndexError};
 use meridian_types::Timestamp;
 
-/// How far a clock may run ahead of the time that has passed, and for how long it is doubted then.
+/// How far the clock may run ahead of elapsed time, and also how long it is distrusted after a larger jump.
 const JUMP: Duration = Duration::from_secs(24 * 3600);
-/// Beside the time, which has no name.
+/// Index key of the distrust duration. The time itself is stored under the empty key.
 const DOUBTED: &[u8] = b"doubted";
 
-/// See the module.
+/// A clock for retention that ignores large forward jumps for a day.
 #[derive(Debug, Default)]
 pub(crate) struct PassedTime {
     last: Option<(Timestamp, Instant)>,
-    /// For how long the clock is doubted; none: it is believed.
+    /// How long the system clock has been distrusted. `None` if it is trusted.
     doubted: Option<Duration>,
 }
 
 impl PassedTime {
-    /// The time at a moment at which the clock says this.
+    /// Returns the time for retention, given that the system clock reads `clock` at the instant `at`.
     pub fn now(&mut self, index: &Index, clock: Timestamp, at: Instant) -> Result<Timestamp, IndexError> {
         let (known, passed) = match self.last {
             Some((last, then)) => {
@@ -60,7 +60,7 @@ impl PassedTime {
     }
 }
 
-/// A time so much later.
+/// Adds a duration to a timestamp, saturating on overflow.
 pub(crate) fn after(time: Timestamp, passed: Duration) -> Timestamp {
     Timestamp(time.0.saturating_add(millis(passed)))
 }
@@ -69,12 +69,12 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// When the last event came, as its own node saw it: all that a first look can go by.
+/// Returns when the newest event was received, by its origin node's clock. This is the only reference on the first run.
 fn newest(index: &Index) -> Result<Option<Timestamp>, IndexError> {
     Ok(index.all_lanes()?.into_iter().map(|(_, state)| state.last_hlc.time()).max())
 }
 
-/// What an earlier look has left, perhaps of an earlier process.
+/// Reads a value that an earlier pass stored in the index, possibly before a restart.
 fn stored(index: &Index, name: &[u8]) -> Result<Option<u64>, IndexError> {
     let bytes = index.cursor(CursorKind::Clock, name)?;
     Ok(bytes.and_then(|bytes| Some(u64::from_be_bytes(bytes.try_into().ok()?))))
@@ -92,8 +92,8 @@ mod tests {
     const START: Timestamp = Timestamp(1_700_000_000_000);
     const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-    /// A node whose clock is ahead by so much from the first hour on, and which starts anew every so many hours. After how many hours it
-    /// believes its clock.
+    /// Simulates a node whose clock is `ahead` from the first hour on, and which restarts periodically. Returns the
+    /// hours until it trusts its clock.
     fn believed_after(ahead: Duration, restarts_every: u32) -> u32 {
         let index = Index::open(Arc::new(MemoryKeyValue::new())).unwrap();
         let (begun, mut time) = (Instant::now(), PassedTime::default());
@@ -107,7 +107,7 @@ mod tests {
             if now > right {
                 return hour;
             }
-            // What passes between the last look and a start is nobody's to know.
+            // The time between the last check and a restart cannot be measured.
             assert!(now >= after(START, HOUR * (hour - hour / restarts_every)), "{hour}");
         }
         panic!("never");
@@ -117,7 +117,7 @@ mod tests {
     fn a_clock_that_jumps_is_believed_after_a_day_also_by_who_starts_anew_all_the_time() {
         assert_eq!(believed_after(HOUR, 1_000), 1);
         assert_eq!(believed_after(TEN_YEARS, 1_000), 25);
-        // Of each ten hours one is lost with the restart.
+        // Each restart loses one of every ten hours.
         assert_eq!(believed_after(TEN_YEARS, 10), 27);
     }
 
@@ -126,7 +126,7 @@ mod tests {
         let index = Index::open(Arc::new(MemoryKeyValue::new())).unwrap();
         let (begun, mut time) = (Instant::now(), PassedTime::default());
         for hour in 0..200 {
-            // Wrong for 20 hours, right for the next 20.
+            // The clock is wrong for 20 hours, then right for the next 20.
             let right = after(START, HOUR * hour);
             let is_wrong = hour / 20 % 2 == 1;
             let clock = if is_wrong { after(right, TEN_YEARS) } else { right };

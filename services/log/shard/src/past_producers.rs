@@ -1,13 +1,15 @@
-//! Producers that a region's earlier incarnations knew.
+//! Looks up producer state in a region's earlier incarnations.
 
 use meridian_storage::index::{Index, IndexError, ProducerState};
 use meridian_types::{Incarnation, Lane, Origin, ProducerId};
 
-/// What the newest of the region's earlier incarnations that knows a producer has of it. A partition keeps its shard's
-/// number, so that replica is here where the sets of the two shards are alike.
+/// Returns a producer's state from the newest earlier incarnation of the region that knows it.
+///
+/// A partition keeps its shard number across incarnations, so the earlier shard is on this node if both shards have the
+/// same replica set.
 ///
 /// # Errors
-/// The index cannot be read.
+/// Fails if the index cannot be read.
 pub fn past_producer(
     index: &Index,
     lane: Lane,

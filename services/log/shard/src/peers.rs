@@ -1,24 +1,24 @@
-//! From a shard's task to the shard's other replicas.
+//! Defines the transport from a shard's task to the shard's other replicas.
 
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
 use crate::Message;
 
-/// Carries what a replica says to others. Nothing here waits: what cannot be sent now is lost, and the follower asks
-/// again once its leader is reached.
+/// Sends a replica's messages to other replicas. No method blocks: a message that cannot be sent now is lost, and the
+/// follower probes again once it reaches its leader.
 pub trait Peers: Send + Sync + 'static {
-    /// Says one word.
+    /// Sends one message.
     fn send(&self, shard: ShardId, to: NodeId, message: Message);
 
-    /// Feeds a node this shard's log after `after`, and the committed mark, in the name of this leadership, until it
-    /// ends. Replaces an earlier feed of that node.
+    /// Streams the committed mark and the frames after `after` to a node, until `epoch` ends. Replaces any earlier feed
+    /// to that node.
     fn feed(&self, shard: ShardId, to: NodeId, epoch: LeaderEpoch, after: Seq);
 
-    /// The leadership has ended: feeds nobody of this shard any more.
+    /// Stops all feeds of the shard, because this node no longer leads it.
     fn stop_feeding(&self, shard: ShardId);
 }
 
-/// A region with one node: there is nobody to talk to.
+/// The no-op transport of a single-node region.
 #[derive(Clone, Copy, Debug)]
 pub struct NoPeers;
 

@@ -1,18 +1,19 @@
-//! Who leads a shard: the region's placement group decides it, and tells the shards; or, where a region has one node and
-//! no group, that node does.
+//! Defines how a shard gets its leader: from the region's placement group, or by self-election in a single-node region.
 
 use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, SetVersion, ShardId};
 
 use crate::{Election, ReplicaSet};
 
-/// Whom a shard asks when it starts.
+/// The source of elections that a shard consults when it starts.
 pub trait Placement: Send + Sync + 'static {
-    /// The election that this shard begins by itself, in an epoch above what it has promised and written; none: it waits
-    /// for a fence from elsewhere. A restarted process asks anew: it leads nothing on the word of its earlier life.
+    /// Returns an election that the shard starts by itself, in an epoch above everything that it has promised or
+    /// written. `None` means that it waits for an external fence.
+    ///
+    /// A restarted process must call this again, because an election from an earlier boot is not valid for it.
     fn begin(&self, shard: ShardId, promised: LeaderEpoch, end: LogEnd) -> Option<Election>;
 }
 
-/// The region's placement group decides, and says so when it has: a shard begins nothing by itself.
+/// Placement by the region's placement group, which announces each result. A shard never starts an election itself.
 #[derive(Clone, Copy, Debug)]
 pub struct ByGroup;
 
@@ -22,13 +23,13 @@ impl Placement for ByGroup {
     }
 }
 
-/// The placement of a region with one node: that node leads every shard, each time in the next epoch. No epoch is below
-/// the boot: damage may hide a promise, and an epoch that was led in must not come again.
+/// Placement for a single-node region: the node leads every shard, each time in the next epoch.
+///
+/// The epoch is never lower than the boot number, because damage may hide a promise and an epoch must not be reused.
 #[derive(Clone, Copy, Debug)]
 pub struct SoleReplica {
-    /// The node.
     pub node: NodeId,
-    /// How often it has started on its disk.
+    /// Number of times that the node has started on this disk.
     pub boot: Boot,
 }
 

@@ -1,7 +1,6 @@
-//! Keeps room on a disk that is nearly full: where that was chosen, the oldest events of all streams with a retention go early, the oldest first.
+//! Measures the space shortfall on a nearly full disk and, if configured, deletes the oldest events early.
 //!
-//! In: how much the disk has left, what was written since the last look, and how far other regions have read. Out: how much room is missing, and
-//! lanes that begin later. Must never drop events of a stream that is kept for ever, or what another region still has to read.
+//! Only streams with a retention limit lose events, and never events that another region has not yet mirrored.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -13,64 +12,63 @@ use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 use crate::lane_starts::{OldestEvents, drop_before};
 use crate::{KeepingOf, ReadByAll, Reader};
 
-/// Room is kept for so many files at least, so that there is some to store again what lives in others.
+/// Minimum free space, in volume files, so that compaction has space to rewrite live frames.
 const FILES: u64 = 4;
-/// Never for more than this part of what is stored.
+/// Headroom for new writes is at most 1/N of the stored bytes.
 const MOST_PART: u64 = 4;
-/// A file of whose frames less than this part is dead gives back too little for what it takes to settle it.
+/// A file is not worth compacting if less than 1/N of its frame bytes are dead.
 const LEAST_PART: u64 = 20;
-/// A lane loses this part of a file at once, before it is looked again which one has the oldest events.
+/// A lane loses 1/N of a file at a time. Then the lane with the oldest events is chosen again.
 const PORTIONS: u64 = 64;
-/// Frames that are looked at for that.
+/// Maximum number of frames deleted from a lane at a time.
 const ROWS: usize = 1024;
 
-/// What happens when the disk is full.
+/// The action to take when the disk is full.
 #[derive(Clone, Default)]
 pub enum WhenFull {
-    /// Publishing is refused until there is room again.
+    /// Reject publishes until space is available.
     #[default]
     Refuse,
-    /// The oldest events of streams with a retention go early, as far as other regions have read them.
+    /// Delete the oldest events of streams with a retention limit, provided that all other regions have mirrored them.
     DropOldest(ReadByAll),
 }
 
-/// Events that went before their retention.
+/// A range of events that was deleted before its retention expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EarlyDrop {
-    /// Of which lane.
     pub lane: Lane,
-    /// The first of them.
+    /// The offset of the first deleted event.
     pub first: Offset,
-    /// The offset after the last.
+    /// The offset after the last deleted event.
     pub next: Offset,
-    /// When the bus received the first,
+    /// The time at which the bus received the first event.
     pub oldest: Timestamp,
-    /// and the last.
+    /// The time at which the bus received the last event.
     pub newest: Timestamp,
-    /// Their bytes.
+    /// Size of the deleted events.
     pub bytes: u64,
 }
 
 impl EarlyDrop {
-    /// How many they are.
+    /// Returns the number of deleted events.
     pub fn events(&self) -> u64 {
         self.next.0.saturating_sub(self.first.0)
     }
 }
 
-/// See the module.
+/// Tracks free disk space and applies the [`DiskFullPolicy`].
 pub(crate) struct Pressure {
     reader: Reader,
     writer: WriterHandle,
     keeping: KeepingOf,
     when_full: WhenFull,
-    /// How far the volume was written at the last look, over all files that it has ever had.
+    /// Total bytes ever written to the volume, as of the last check.
     written: Option<u64>,
-    /// What all lanes hold.
+    /// Bytes retained by all lanes.
     held: u64,
-    /// So much of a file is frames. The rest fills up rounds: nearly all of it, where events come one by one.
+    /// Estimated frame bytes in one file. The rest is round padding, which dominates if events arrive one at a time.
     frames_in_file: u64,
-    /// Nothing more could go early at the last look.
+    /// Whether the last pass could not delete enough events early.
     is_stuck: bool,
 }
 
@@ -80,7 +78,7 @@ impl Pressure {
         Self { reader, writer, keeping, when_full, written: None, held: 0, frames_in_file, is_stuck: false }
     }
 
-    /// Looks how much room is missing, in bytes. `held`: by all lanes.
+    /// Returns how many more bytes should be free. `live_bytes` is the total that all lanes retain.
     pub fn missing_room(&mut self, held: u64) -> u64 {
         let (file_bytes, volume) = (self.writer.file_bytes(), self.reader.volume());
         let dead: u64 = self.reader.index().dead_files().into_values().map(|dead| dead.bytes).sum();
@@ -89,22 +87,22 @@ impl Pressure {
         let (last, end) = volume.end();
         let written = last * file_bytes + end;
         let since_last = written.saturating_sub(self.written.replace(written).unwrap_or(written));
-        // Whoever writes the volume meets what is wrong with the disk.
+        // A disk error is ignored here, because the volume writer reports it.
         self.writer.missing_room(room_to_keep(file_bytes, since_last, volume.stored_bytes())).unwrap_or(0)
     }
 
-    /// Whether so many dead bytes are one part in so many of a file's frames.
+    /// Returns whether `bytes` is at least 1/`divisor` of a file's frame bytes.
     pub fn is_dead(&self, bytes: u64, parts: u64) -> bool {
         bytes >= self.frames_in_file / parts
     }
 
-    /// What a file gives back, with so many dead bytes. 0: too little.
+    /// Returns the space freed by compacting a file with `dead` dead bytes, or 0 if that is not worthwhile.
     pub fn room_of(&self, dead: u64) -> u64 {
         let live = self.frames_in_file.saturating_sub(dead);
         if self.is_dead(dead, LEAST_PART) { self.writer.file_bytes() - live } else { 0 }
     }
 
-    /// Drops the oldest events until so much room is about to come, if that was chosen.
+    /// Deletes the oldest events until compaction can cover `shortfall`, if the policy allows it.
     pub fn drop_oldest(
         &mut self,
         missing: u64,
@@ -113,7 +111,7 @@ impl Pressure {
     ) -> Result<Vec<EarlyDrop>, IndexError> {
         let (mut dropped, mut bytes, mut events) = (Vec::new(), 0, 0);
         let WhenFull::DropOldest(read_by_all) = self.when_full.clone() else { return Ok(dropped) };
-        // Or more would go before the room of what went is free. The file that is written to gives none back.
+        // Count the space that is about to be reclaimed, or too much would be deleted. The active file frees none.
         let (last, _) = self.reader.volume().end();
         let dead_files = self.reader.index().dead_files().into_iter().filter(|(file, _)| *file != last);
         let coming = dead_files.map(|(_, dead)| self.room_of(dead.bytes)).sum();
@@ -128,7 +126,7 @@ impl Pressure {
         {
             let read = read_by_all(shard).unwrap_or(Seq(u64::MAX));
             let Some((before, last)) = self.portion(lane, start, read)? else { continue };
-            // A frame that is damaged goes all the same.
+            // A damaged frame is deleted too.
             let newest =
                 self.reader.header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
             let gone = drop_before(&self.reader, lane, before, now)?;
@@ -163,7 +161,7 @@ impl Pressure {
         Ok(dropped)
     }
 
-    /// Those that may lose events, the one with the oldest first. None, where they hold so little that all of it would make no room.
+    /// Returns the lanes that may lose events, oldest first. Empty if they are too small to free any space.
     fn lanes_with_retention(&self, oldest: &mut OldestEvents) -> Result<OldestFirst, IndexError> {
         let (mut lanes, mut held) = (OldestFirst::new(), 0);
         for (lane, state) in self.reader.index().all_lanes()? {
@@ -179,7 +177,8 @@ impl Pressure {
         Ok(if makes_room { lanes } else { OldestFirst::new() })
     }
 
-    /// Where a lane begins once it has lost a portion of what others have read, and the last frame of that; none: they have read nothing of it.
+    /// Returns a lane's start offset after deleting one chunk of mirrored frames, and the seq of the chunk's last
+    /// frame. `None` if none of its frames are mirrored.
     fn portion(&self, lane: Lane, start: Offset, read: Seq) -> Result<Option<(Offset, Seq)>, IndexError> {
         let most = self.writer.file_bytes() / PORTIONS;
         let (mut before, mut bytes) = (None, 0);
@@ -193,16 +192,17 @@ impl Pressure {
     }
 }
 
-/// Lanes by when their first event was received, with where they begin and the shard that they live in.
+/// Min-heap of lanes by the receive time of their first event, with each lane's start offset and shard.
 type OldestFirst = BinaryHeap<Reverse<(Timestamp, Lane, Offset, ShardId)>>;
 
-/// So much of a number as one is of another, but no more than all of it.
+/// Returns `value * numerator / denominator`, capped at `value`.
 fn part(of: u64, one: u64, other: u64) -> u64 {
     let part = u128::from(of) * u128::from(one) / u128::from(other.max(1));
     if one < other { u64::try_from(part).unwrap_or(of) } else { of }
 }
 
-/// Room for twice what came since the last look: what is dropped now gives its room back until the next one.
+/// Returns the free space to maintain: twice the bytes written since the last pass, because deleted data frees its
+/// space only by the next pass.
 fn room_to_keep(file_bytes: u64, since_last: u64, stored: u64) -> u64 {
     since_last.saturating_mul(2).min(stored / MOST_PART).max(FILES * file_bytes)
 }

@@ -1,4 +1,5 @@
-//! Which batches of idempotent producers have been appended, so that a retry is found and answered (docs/internals/replication.md).
+//! Tracks the recent batches of idempotent producers, to detect and acknowledge retries
+//! (docs/internals/replication.md).
 
 use std::collections::BTreeMap;
 
@@ -6,59 +7,61 @@ use meridian_batch::Producer;
 use meridian_storage::index::{PRODUCER_BATCHES, ProducerState, RememberedBatch};
 use meridian_types::{Hlc, Offset, Origin, Partition, ProducerEpoch, ProducerId, Seq, StreamId};
 
-/// A producer in a lane of this shard.
+/// Identifies a producer in a lane of this shard.
 pub(crate) type ProducerKey = (StreamId, Partition, ProducerId);
 
-/// What a batch is, seen against its producer's earlier ones.
+/// The result of checking a batch against its producer's earlier batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The next one.
+    /// The batch is the producer's next one.
     New,
-    /// A retry of this one.
+    /// The batch is a retry of the given batch.
     Duplicate(RememberedBatch),
-    /// A retry of this one, which an earlier incarnation of the region wrote.
+    /// The batch is a retry of one that an earlier incarnation of the region wrote.
     DuplicateOf(Origin, RememberedBatch),
-    /// Of an older epoch than this.
+    /// The batch's epoch is older than the given current epoch.
     Fenced(ProducerEpoch),
-    /// Nothing is known of the producer, and this is not its first.
+    /// The producer is unknown, and this is not its first batch.
     Expired,
-    /// The next would have been this.
+    /// The batch does not have the given expected sequence.
     OutOfSequence(i32),
 }
 
-/// Covers every appended frame. What a shard's index holds is looked up when a producer first shows up after a start
-/// ([`Producers::load`]), so memory is bounded by the cache, and forgetting loses nothing.
+/// An LRU cache of producer state that covers every appended frame.
+///
+/// A producer is loaded from the index on first use ([`ProducerCache::load`]), so memory is bounded and eviction loses
+/// nothing.
 #[derive(Debug)]
 pub struct Producers {
     known: BTreeMap<ProducerKey, Known>,
     clock: u64,
     capacity: usize,
-    /// How many were looked up since the last clearing.
     loaded: usize,
 }
 
-/// What is known of a producer.
+/// The cached state of one producer.
 #[derive(Debug, Default)]
 struct Known {
-    /// When it was last used, by [`Producers::clock`].
+    /// The value of [`ProducerCache::clock`] at the last use.
     used: u64,
     state: Option<ProducerState>,
-    /// What it wrote in the newest earlier incarnation that knows it: a restored region goes on from there.
+    /// The producer's state in the newest earlier incarnation that knows it. A restored region continues from there.
     past: Option<(Origin, ProducerState)>,
 }
 
 impl Producers {
-    /// Remembers up to `capacity` producers beyond those with frames that are not applied yet.
+    /// Creates a cache for `capacity` producers, not counting those with unapplied frames.
     pub fn new(capacity: usize) -> Self {
         Self { known: BTreeMap::new(), clock: 0, capacity, loaded: 0 }
     }
 
-    /// Whether the index has been asked about this producer.
+    /// Returns whether the producer has been loaded from the index.
     pub fn knows(&self, stream: StreamId, partition: Partition, id: ProducerId) -> bool {
         self.known.contains_key(&(stream, partition, id))
     }
 
-    /// What the index holds of a producer that was not known here: the applied frames' part. Ignored for a known one.
+    /// Adds a producer's state from the index, which covers its applied frames. Does nothing if the producer is already
+    /// cached.
     pub fn load(
         &mut self,
         stream: StreamId,
@@ -71,7 +74,7 @@ impl Producers {
         self.known.entry((stream, partition, id)).or_insert(loaded);
     }
 
-    /// What an earlier incarnation of the region has of a producer that was just loaded.
+    /// Adds the state from an earlier incarnation of the region to a producer that was just loaded.
     pub fn load_past(
         &mut self,
         stream: StreamId,
@@ -84,18 +87,18 @@ impl Producers {
         }
     }
 
-    /// Makes room before another one is learnt. Without it producers whose batches are all refused, so that nothing is
-    /// ever applied, would pile up.
+    /// Evicts occasionally, before a producer is loaded. Otherwise producers whose batches are all rejected, and so
+    /// never applied, would accumulate.
     pub fn make_room(&mut self, applied: Seq) {
         self.loaded += 1;
-        // A clearing looks at all of them: once in a while is enough.
+        // Eviction scans all entries, so do not run it on every load.
         if self.loaded > self.capacity / 4 {
             self.loaded = 0;
             self.forget(applied);
         }
     }
 
-    /// Judges a batch of `events` events. The producer must be known.
+    /// Checks a batch of `events` events against its producer's state. The producer must already be loaded.
     pub fn judge(
         &mut self,
         stream: StreamId,
@@ -135,7 +138,7 @@ impl Producers {
         if first == expected { Verdict::New } else { Verdict::OutOfSequence(expected) }
     }
 
-    /// Notes an appended frame of a known producer.
+    /// Records an appended batch of a loaded producer.
     pub fn appended(
         &mut self,
         (stream, partition): (StreamId, Partition),
@@ -164,9 +167,9 @@ impl Producers {
         }
     }
 
-    /// Forgets the longest unused producers beyond the capacity, but none with a frame that the index has not.
+    /// Evicts the least recently used producers beyond the capacity, except those with unapplied frames.
     pub fn forget(&mut self, applied: Seq) {
-        // A quarter over, so that the sorting is paid for by many batches.
+        // Allow 25% over capacity, to amortise the sort over many batches.
         if self.known.len() <= self.capacity + self.capacity / 4 {
             return;
         }
@@ -186,7 +189,7 @@ impl Producers {
     }
 }
 
-/// 0 follows 2³¹ − 1, as in Kafka.
+/// Returns the next sequence number, wrapping from 2³¹ − 1 to 0 as in Kafka.
 fn next_sequence(last: i32) -> i32 {
     last.wrapping_add(1) & i32::MAX
 }
@@ -271,7 +274,7 @@ mod tests {
         assert_eq!(judge(&mut producers, 0, 0, 3), Verdict::New);
     }
 
-    /// Of a region that was restored: what was acknowledged before is answered from there, and nothing is stored twice.
+    /// After a region is restored, retries are acknowledged from the earlier incarnation, and nothing is stored twice.
     #[test]
     fn a_new_incarnation_goes_on_where_the_one_before_ended() {
         let old = with(3);

@@ -1,62 +1,62 @@
-//! What a shard shows of itself to whoever watches it.
+//! Defines the status snapshot that a shard publishes to its watchers.
 
 use meridian_storage::Chain;
 use meridian_types::{Hlc, LeaderEpoch, NodeId, Seq};
 
 use crate::{CopyFault, Replica};
 
-/// Sums over the applied frames of a shard.
+/// Totals over the applied frames of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Events.
     pub events: u64,
     /// Payload bytes of Events frames.
     pub bytes: u64,
 }
 
-/// What a shard shows of itself.
+/// A snapshot of a shard's marks, role and health on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// The last frame handed to the volume.
     pub appended: Seq,
     /// The last committed frame.
     pub committed: Seq,
-    /// The last applied frame: what readers may read.
+    /// The last applied frame. Readers can read up to here.
     pub applied: Seq,
-    /// The last applied frame that is known, in this leadership, to be at a majority of the set; where this node does not lead, the
-    /// last applied one.
+    /// On the leader, the last applied frame that is known in this epoch to be on a majority of the replica set. On
+    /// other nodes, equal to `applied`.
     pub durable: Seq,
-    /// The last applied frame that the volume, synced, tells of: a crash does not forget it.
+    /// The applied mark that is synced to the volume, and so survives a crash.
     pub marked: Seq,
-    /// The chain of the last appended frame.
+    /// The chain hash of the last appended frame.
     pub chain: Chain,
-    /// The hlc of the last applied frame.
+    /// The HLC timestamp of the last applied frame.
     pub hlc: Hlc,
-    /// Over the applied frames.
+    /// Totals over the applied frames.
     pub totals: Totals,
-    /// The highest leadership that it has promised.
+    /// The highest epoch that this replica has promised.
     pub promised: LeaderEpoch,
-    /// The leadership that this node holds.
+    /// The epoch in which this node leads. `None` if it is not the leader.
     pub leads: Option<LeaderEpoch>,
-    /// The leader that it follows, and in which leadership.
+    /// The leader that this replica follows, and its epoch.
     pub follows: Option<(NodeId, LeaderEpoch)>,
-    /// It leads, and what was in its log when it was elected is at a majority.
+    /// Whether this node leads, and a majority has everything that was in its log at the election.
     pub settled: bool,
-    /// It accepts publishes (in the origin) or frames (in a copy).
+    /// Whether the replica accepts publishes (in the origin) or frames (in a mirror).
     pub ready: bool,
-    /// It leads, or has applied all that its leader had when the two first agreed: nothing is missing of what was acknowledged before.
+    /// Whether the replica leads, or has applied everything that its leader had when their logs first matched. It then
+    /// has all earlier acknowledged frames.
     pub level: bool,
-    /// The end of the log is lost here, or may be: this node leads nothing before it has caught up with a leader.
+    /// Whether the end of the log may be lost on this node. It cannot lead until it has caught up with a leader.
     pub damaged: bool,
-    /// It follows nobody before it is told which election placement has begun last.
+    /// Whether the replica must learn the latest epoch from placement before it can follow.
     pub awaits_begun: bool,
-    /// Why a copy takes no more frames.
+    /// The reason why the replica accepts no more frames.
     pub fault: Option<CopyFault>,
 }
 
 impl Progress {
-    /// Of a replica, with what its task keeps beside it: the hlc of the last applied frame, sums up to there, how far that is told
-    /// in the volume, and why it takes no more frames.
+    /// Builds a snapshot from a replica and the state that its task tracks. `hlc` and `totals` refer to the applied
+    /// frames.
     pub fn of(replica: &Replica, hlc: Hlc, totals: Totals, marked: Seq, fault: Option<CopyFault>) -> Self {
         let marks = replica.marks();
         Self {

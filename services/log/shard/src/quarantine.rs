@@ -1,7 +1,7 @@
-//! Frames that are applied here and damaged, shard by shard: no read gives them out, and they are to be repaired.
+//! Tracks each shard's damaged applied frames, which are not served and await repair.
 //!
-//! In: what recovery has found missing, and what a read has found damaged since. Out: what is to be repaired, and how much
-//! was. In memory alone: what is not repaired by the next start is found again.
+//! Recovery and failed reads add frames. The state is only in memory: unrepaired damage is detected again after a
+//! restart.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -11,7 +11,7 @@ use meridian_types::{Seq, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// See the module.
+/// The damaged frames of all shards on a node.
 #[derive(Debug, Default)]
 pub struct Quarantine {
     shards: Mutex<BTreeMap<ShardId, Shard>>,
@@ -25,7 +25,7 @@ struct Shard {
 }
 
 impl Quarantine {
-    /// These frames are damaged.
+    /// Quarantines a range of frames.
     pub fn add(&self, shard: ShardId, range: RangeInclusive<Seq>) {
         let mut shards = self.shards.lock();
         let damaged = &mut shards.entry(shard).or_default().damaged;
@@ -37,7 +37,7 @@ impl Quarantine {
         }
     }
 
-    /// These frames were stored again.
+    /// Removes a range of frames that were repaired, and counts them.
     pub fn repaired(&self, shard: ShardId, range: RangeInclusive<Seq>) {
         let mut shards = self.shards.lock();
         let held = shards.entry(shard).or_default();
@@ -45,30 +45,30 @@ impl Quarantine {
         held.damaged.remove(range);
     }
 
-    /// These frames were not damaged after all.
+    /// Removes a range of frames that turned out to be intact.
     pub fn found_whole(&self, shard: ShardId, range: RangeInclusive<Seq>) {
         if let Some(held) = self.shards.lock().get_mut(&shard) {
             held.damaged.remove(range);
         }
     }
 
-    /// The first damaged frame of each shard that has any.
+    /// Returns the first damaged frame of each shard that has any.
     pub fn first_of_each(&self) -> Vec<(ShardId, Seq)> {
         let shards = self.shards.lock();
         shards.iter().filter_map(|(&shard, held)| Some((shard, held.damaged.first()?))).collect()
     }
 
-    /// The first damaged frame of a shard that is not below `from`.
+    /// Returns the first damaged frame of a shard at or after `from`.
     pub fn first_from(&self, shard: ShardId, from: Seq) -> Option<Seq> {
         self.shards.lock().get(&shard)?.damaged.first_from(from)
     }
 
-    /// How many frames of a shard are damaged, and how many were repaired since the start.
+    /// Returns the number of damaged frames of a shard, and the number repaired since startup.
     pub fn counts(&self, shard: ShardId) -> (u64, u64) {
         self.shards.lock().get(&shard).map_or((0, 0), |held| (held.damaged.count(), held.repaired))
     }
 
-    /// Waits until a frame is found damaged that was not known to be.
+    /// Waits until a frame is newly quarantined.
     pub async fn news(&self) {
         self.news.notified().await;
     }

@@ -1,6 +1,6 @@
-//! Reading what is applied: frames of a shard for mirrors, frames of a lane for consumers.
+//! Reads stored frames: by shard for mirrors and followers, and by lane for consumers.
 //!
-//! The calls block on the disk: async callers go through `spawn_blocking`.
+//! The calls block on the disk, so async callers must use `spawn_blocking`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -18,17 +18,17 @@ use crate::digest_pace::DigestPace;
 use crate::tail::Unapplied;
 use crate::{Held, LogPoint, Quarantine, Tail};
 
-/// Frames looked up in the index in one go.
+/// Maximum number of index rows read at a time.
 const ROWS: usize = 1024;
-/// As many are looked up first: a read of large frames needs no more.
+/// Number of rows in the first lookup. A read of large frames needs no more.
 const ROWS_FIRST: usize = 32;
-/// What a shard's frames must make up of what lies around them, for that to be read along: this part.
+/// A whole window is read only if the shard's frames make up at least 1/N of the bytes that they span.
 const WINDOW_PART: u64 = 32;
 
-/// Why something stored cannot be read.
+/// An error from reading stored data.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The volume's bytes are damaged, elsewhere, or out of reach.
+    /// The data in the volume is damaged, misplaced or inaccessible.
     #[error(transparent)]
     Volume(#[from] VolumeReadError),
     /// The index cannot be read.
@@ -37,13 +37,13 @@ pub enum ReadError {
 }
 
 impl ReadError {
-    /// Whether it tells nothing about what is stored: see [`VolumeReadError::is_passing`].
+    /// Returns whether the error is temporary, and so does not indicate damaged data.
     pub fn is_passing(&self) -> bool {
         matches!(self, Self::Volume(error) if error.is_passing())
     }
 }
 
-/// Reads what this node holds.
+/// Reads the frames and lane state stored on this node.
 #[derive(Clone)]
 pub struct Reader {
     index: Arc<Index>,
@@ -54,16 +54,17 @@ pub struct Reader {
     digest_pace: Arc<FairMutex<DigestPace>>,
 }
 
-/// A run of a lane.
+/// Consecutive frames of a lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LaneFrames {
-    /// In order.
+    /// The frames, in offset order.
     pub frames: Vec<Frame>,
-    /// Where the lane ended when it was read, or before: whoever is not there yet reads on.
+    /// The lane's end offset at the time of the read, or earlier. A reader that has not reached it should read again.
     pub end: Offset,
 }
 
-/// A part of a volume file. Shards that are read in turn go from one to the next together, so that each is read once.
+/// An aligned span of a volume file. Shards that are read in turn advance through the windows together, so each window
+/// is read once.
 struct Window {
     file: u64,
     number: u64,
@@ -76,7 +77,7 @@ impl Window {
     }
 }
 
-/// The window of the first of a shard's frames, if enough of them lie in it.
+/// Returns the window of the first frame, if the shard's frames are dense enough in it.
 fn window(places: &[(ShardId, Seq, Place)], span_bytes: u64) -> Option<Window> {
     let (_, _, first) = places.first()?;
     let window = Window { file: first.file, number: first.at / span_bytes, span_bytes };
@@ -86,23 +87,23 @@ fn window(places: &[(ShardId, Seq, Place)], span_bytes: u64) -> Option<Window> {
         (bytes + len, place.at + len)
     });
     let all = end.saturating_sub(first.at);
-    // One frame alone, or a few small ones, are read as they are.
+    // A single frame, or a few small ones, are read individually.
     (bytes > u64::from(first.len) && bytes * WINDOW_PART >= all).then_some(window)
 }
 
 impl Reader {
-    /// Reads an index and the volume that it points into.
+    /// Creates a reader for an index and the volume that it points into.
     pub fn new(index: Arc<Index>, volume: VolumeReader) -> Self {
         let (tails, quarantine, held, digest_pace) = Default::default();
         Self { index, volume, tails, quarantine, held, digest_pace }
     }
 
-    /// What is damaged here of what is applied. Whatever a read finds to be, is added to it.
+    /// Returns the set of damaged applied frames. Reads add any damage that they detect.
     pub fn quarantine(&self) -> &Arc<Quarantine> {
         &self.quarantine
     }
 
-    /// What is past its retention here, and kept for others.
+    /// Returns the holds that retain expired events for other regions and late readers.
     pub fn held(&self) -> &Held {
         &self.held
     }
@@ -127,17 +128,17 @@ impl Reader {
         self.tails.read().get(&shard).cloned()
     }
 
-    /// What is before a lane's beginning is not served from memory any more.
+    /// Stops serving the frames before a lane's start offset from memory.
     pub(crate) fn forget_before(&self, state: &LaneState, lane: Lane) {
         if let Some(tail) = self.tail(state.shard) {
             tail.trim(lane, state.start);
         }
     }
 
-    /// The rows that a shard's log keeps whose keys begin with `prefix`: see [`Index::kept`].
+    /// Returns the rows stored in a shard's log whose keys start with `prefix`.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn kept(
         &self,
         shard: ShardId,
@@ -148,12 +149,13 @@ impl Reader {
         Ok(self.index.kept(shard, prefix, after, limit)?)
     }
 
-    /// The applied frames of a shard from `from` on, from memory alone; none: go to the disk.
+    /// Returns a shard's applied frames starting at `from`, from memory only. `None` if they are not cached.
     pub fn cached(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         self.tail(shard)?.from(from, max_bytes)
     }
 
-    /// The applied frames of a shard from `from` on, contiguous, up to `max_bytes` but at least one where there is one.
+    /// Returns a shard's consecutive applied frames starting at `from`, up to `max_bytes` but at least one if any
+    /// exists.
     ///
     /// # Errors
     /// [`ReadError`] if the first frame cannot be read.
@@ -165,7 +167,7 @@ impl Reader {
         let more = |count| {
             let rows = self.index.places(shard, next, count)?;
             if let Some((last, _)) = rows.last() {
-                // A checkpoint stands for more than its first frame.
+                // A checkpoint covers a range of seqs, so continue after its last one.
                 let through = self.index.dropped(shard, *last)?.map_or(*last, |(_, through, _)| through);
                 next = through.next();
             }
@@ -175,13 +177,13 @@ impl Reader {
         self.read_within(more, max_bytes, |places| window(places, span_bytes))
     }
 
-    /// Has what follows the frames that were read last in memory, where they were read with what lies around them.
+    /// Prefetches the data after the most recently read window.
     pub fn read_ahead(&self) {
         self.volume.read_ahead();
     }
 
-    /// The frames of a shard's log from `from` on, applied or not, as followers are fed; up to `max_bytes`, but at least
-    /// one where there is one.
+    /// Returns a shard's frames starting at `from`, applied or not, for feeding followers. Reads up to `max_bytes`, but
+    /// at least one frame if any exists.
     ///
     /// # Errors
     /// [`ReadError`] if the first frame cannot be read.
@@ -199,7 +201,8 @@ impl Reader {
         Ok(frames)
     }
 
-    /// As [`Reader::log`], from memory alone; none: go to the disk. Empty: there is nothing from `from` on.
+    /// Like [`Reader::log`], but from memory only. Returns `None` if the frames are not cached, and an empty list if
+    /// the log ends before `from`.
     pub fn log_cached(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         let tail = self.tail(shard)?;
         let Some(unapplied) = tail.unapplied(from, max_bytes) else { return tail.from(from, max_bytes) };
@@ -210,12 +213,13 @@ impl Reader {
         unapplied.into_iter().map(in_memory).collect()
     }
 
-    /// The newest applied frame at or below `seq` whose epoch is at most `epoch`: the point where two logs may agree.
+    /// Returns the newest applied frame at or below `seq` whose epoch is at most `epoch`. This is the point where two
+    /// logs may match.
     ///
     /// # Errors
-    /// [`ReadError`] where a frame's header on the way cannot be read.
+    /// [`ReadError`] if a frame header cannot be read during the search.
     pub fn newest(&self, shard: ShardId, seq: Seq, epoch: LogEpoch) -> Result<LogPoint, ReadError> {
-        // Epochs only rise in a log, so halving finds it. Of frames that were dropped only the last is known.
+        // Epochs never decrease in a log, so use binary search. Only the last frame of a dropped run is known.
         let (mut low, mut high) = (LogPoint::START, seq.0);
         while low.seq.0 < high {
             let middle = Seq(low.seq.0 + (high - low.seq.0).div_ceil(2));
@@ -233,7 +237,8 @@ impl Reader {
         Ok(low)
     }
 
-    /// The header of an applied frame, or of the checkpoint that stands for it; none: the index has no such frame.
+    /// Returns the header of an applied frame, or of the checkpoint that replaces it. `None` if the index has no such
+    /// frame.
     pub(crate) fn header(&self, shard: ShardId, seq: Seq) -> Result<Option<FrameHeader>, ReadError> {
         if let Some(frame) = self.tail(shard).and_then(|tail| tail.get(seq)) {
             return Ok(Some(frame.header));
@@ -248,10 +253,11 @@ impl Reader {
         Ok(Some(self.noting(shard, first, self.volume.header_expecting(place, shard, first))?))
     }
 
-    /// The header of the frame that an event lies in; none: there is no event at that offset, or none any more.
+    /// Returns the header of the frame that contains the event at `offset`. `None` if the event does not exist or was
+    /// deleted.
     ///
     /// # Errors
-    /// The index or the frame cannot be read.
+    /// Fails if the index or the frame cannot be read.
     pub fn frame_with(&self, lane: Lane, offset: Offset) -> Result<Option<FrameHeader>, ReadError> {
         let frame = self.index.read_lane(lane, offset, 1)?.pop();
         match frame.filter(|frame| frame.base_offset <= offset) {
@@ -260,15 +266,15 @@ impl Reader {
         }
     }
 
-    /// Whether a frame was dropped here, so that nothing is known of it any more.
+    /// Returns whether a frame was dropped on this node, so that its chain hash is no longer known.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn is_dropped(&self, shard: ShardId, seq: Seq) -> Result<bool, ReadError> {
         Ok(self.index.dropped(shard, seq)?.is_some_and(|(_, last, _)| last != seq))
     }
 
-    /// Quarantines a frame that cannot be read as it was written.
+    /// Passes `result` through, and quarantines the frame if the error indicates damage.
     pub(crate) fn noting<T>(
         &self,
         shard: ShardId,
@@ -282,19 +288,19 @@ impl Reader {
         })
     }
 
-    /// The chain through frame `seq`; none: the index has no such frame.
+    /// Returns the chain hash at frame `seq`. `None` if the index has no such frame.
     ///
     /// # Errors
-    /// [`ReadError`] where the frame's header cannot be read; a payload that is damaged is no matter.
+    /// [`ReadError`] if the frame's header cannot be read. A damaged payload is not an error.
     pub fn chain_at(&self, shard: ShardId, seq: Seq) -> Result<Option<Chain>, ReadError> {
         if seq == Seq::ZERO {
             return Ok(Some(Chain::GENESIS));
         }
-        // Of frames that were dropped, that of the last one is known.
+        // Only the last frame of a dropped run has a known chain hash.
         Ok(self.header(shard, seq)?.filter(|header| header.last_seq() == seq).map(|header| header.chain))
     }
 
-    /// As [`Reader::lane_frames`], from memory alone; none: go to the disk.
+    /// Like [`Reader::lane_frames`], but from memory only. Returns `None` if the frames are not cached.
     pub fn cached_lane(
         &self,
         shard: ShardId,
@@ -306,8 +312,8 @@ impl Reader {
         Some(LaneFrames { frames, end })
     }
 
-    /// The frames of a lane that hold offsets from `from` on, up to `max_bytes` but at least one where there is one.
-    /// The first may begin before `from`.
+    /// Returns the frames of a lane that contain the offsets from `from` on, up to `max_bytes` but at least one if any
+    /// exists. The first frame may start before `from`.
     ///
     /// # Errors
     /// [`ReadError`] if the first frame cannot be read.
@@ -322,12 +328,14 @@ impl Reader {
         Ok(LaneFrames { frames: self.read_within(more, max_bytes, |_| None)?, end: state.end })
     }
 
-    /// The lanes of a shard that have grown by frames after `seq`, from memory alone; none: memory does not tell.
+    /// Returns the lanes of a shard that have applied frames after `seq`, from memory only. `None` if the cache does
+    /// not reach back that far.
     pub fn lanes_after(&self, shard: ShardId, seq: Seq) -> Option<BTreeSet<Lane>> {
         self.tail(shard)?.lanes_after(seq)
     }
 
-    /// Reads what `more` names, so many frames at a time, up to `max_bytes`; where there is a `window`, no further than that.
+    /// Reads the frames that `next_rows` lists, up to `max_bytes`. If `choose_window` returns a window, stops at its
+    /// end.
     fn read_within(
         &self,
         mut more: impl FnMut(usize) -> Result<Vec<(ShardId, Seq, Place)>, IndexError>,
@@ -359,7 +367,7 @@ impl Reader {
                 match frame {
                     Ok(frame) => frames.push(frame),
                     Err(error) if frames.is_empty() => return Err(error.into()),
-                    // What is before it is whole: whoever goes on meets the error then.
+                    // Return the intact frames. The next read reports the error.
                     Err(_) => return Ok(frames),
                 }
             }
@@ -370,42 +378,42 @@ impl Reader {
         }
     }
 
-    /// What a lane adds up to.
+    /// Returns a lane's offsets and totals.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn lane(&self, lane: Lane) -> Result<Option<LaneState>, ReadError> {
         Ok(self.index.lane(lane)?)
     }
 
-    /// What became of the transactions that have batches in `[from, to)` of a lane.
+    /// Returns the outcomes of the transactions that have batches in `[from, to)` of a lane.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn fates(&self, lane: Lane, from: Offset, to: Offset) -> Result<Fates, ReadError> {
         Ok(self.index.fates(lane, from, to)?)
     }
 
-    /// The offset before which no transaction is open in a lane, as it was just read.
+    /// Returns the offset before which a lane has no open transaction, clamped to the offsets in `state`.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn stable(&self, lane: Lane, state: &LaneState) -> Result<Offset, ReadError> {
         Ok(self.index.first_open(lane)?.map_or(state.end, |first| first.clamp(state.start, state.end)))
     }
 
-    /// The transactions that are open, in all lanes.
+    /// Returns the open transactions of all lanes.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn open_transactions(&self) -> Result<Vec<(Lane, OpenTransaction)>, ReadError> {
         Ok(self.index.open_transactions()?)
     }
 
-    /// Up to `limit` producers of a lane, by rising id from `from` on.
+    /// Returns up to `limit` producers of a lane in ID order, starting at `from`.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn producers(
         &self,
         lane: Lane,
@@ -415,31 +423,32 @@ impl Reader {
         Ok(self.index.producers_of(lane, from, limit)?)
     }
 
-    /// The lanes of a stream that hold anything.
+    /// Returns the lanes of a stream that have data on this node.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn lanes_of(&self, stream: StreamId) -> Result<Vec<(Lane, LaneState)>, ReadError> {
         Ok(self.index.lanes_of(stream)?)
     }
 
-    /// All lanes that this node knows, also those of deleted streams: what a lane adds up to stays for ever.
+    /// Returns all lanes that this node knows. This includes the lanes of deleted streams, because lane state is never
+    /// removed.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn all_lanes(&self) -> Result<Vec<(Lane, LaneState)>, ReadError> {
         Ok(self.index.all_lanes()?)
     }
 
-    /// What has happened to lanes lately.
+    /// Returns the record of recent lane changes.
     pub fn changes(&self) -> &LaneChanges {
         self.index.changes()
     }
 
-    /// The first offset of the first batch with an event at `time` or later; none: all are earlier.
+    /// Returns the base offset of the first batch with an event at or after `time`. `None` if all events are earlier.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn offset_at(&self, lane: Lane, time: Timestamp) -> Result<Option<Offset>, ReadError> {
         Ok(self.index.offset_at(lane, time)?)
     }

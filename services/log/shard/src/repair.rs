@@ -1,7 +1,7 @@
-//! Frames that are stored again in the place of damaged ones.
+//! Repairs damaged frames with replacements from another node.
 //!
-//! In: a range of damaged frames, and what another node holds in their place. Out: the same frames as were here, in the
-//! volume and in the index, or nothing. Must never store a frame that the chains on both sides do not prove.
+//! A replacement is stored in the volume and the index only if the hash chains on both sides of the damaged range prove
+//! that it is identical to the original.
 
 use meridian_storage::index::{IndexError, Settled};
 use meridian_storage::{
@@ -12,59 +12,56 @@ use tokio::sync::oneshot;
 
 use crate::{ReadError, Reader};
 
-/// Bytes that are held in memory and stored at a time; a longer range is repaired in parts.
+/// Maximum bytes buffered and stored at a time. A longer range is repaired in parts.
 const PART_BYTES: usize = 16 * 1024 * 1024;
 
-/// Applied frames, side by side, of which not even the headers between can be read, and what proves others to be the same.
+/// A run of consecutive damaged applied frames, with the chain hashes on both sides that verify their replacements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DamagedRange {
-    /// Whose.
     pub shard: ShardId,
-    /// The first of them.
+    /// The first damaged frame.
     pub first: Seq,
-    /// The last of them.
+    /// The last damaged frame.
     pub last: Seq,
-    /// The chain of the frame before them.
+    /// The chain hash of the frame before the range.
     pub before: Chain,
-    /// What follows them.
+    /// The evidence that verifies the chain hash at the end of the range.
     after: After,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum After {
-    /// The last of them is the last that is applied: the index has its chain.
+    /// The range ends at the applied mark, whose chain hash is in the index.
     End(Chain),
-    /// The frame after them continues their chain.
+    /// The header of the frame after the range, which continues its chain.
     Next(FrameHeader),
 }
 
-/// Why frames are not stored again. Nothing was stored: ask another source.
+/// The reason why a repair failed. Nothing was stored, so the caller can try another source.
 #[derive(Debug, thiserror::Error)]
 pub enum RepairError {
-    /// The frames are not those that were here.
+    /// The replacement frames differ from the originals.
     #[error(
         "cannot repair frame {0}: the replacement frame differs from the original (the hash chains do not match)"
     )]
     Differs(Seq),
-    /// Another frame was wanted.
+    /// The source sent a frame other than the next expected one.
     #[error("received frame {got} of shard {shard}, but expected frame {wanted}")]
     Other {
-        /// Of what came.
+        /// The shard of the received frame.
         shard: ShardId,
-        /// What came.
         got: Seq,
-        /// What was to come.
         wanted: Seq,
     },
-    /// The node stops.
+    /// The node is stopping.
     #[error("the node is stopping")]
     Stopped,
-    /// The index does not take it.
+    /// The index could not be updated.
     #[error(transparent)]
     Index(#[from] IndexError),
 }
 
-/// Holds what comes in the place of a range against the chains on both sides.
+/// Verifies replacement frames against the chain hashes on both sides of a damaged range.
 #[derive(Debug)]
 pub struct Proof {
     range: DamagedRange,
@@ -74,7 +71,7 @@ pub struct Proof {
     bytes: usize,
 }
 
-/// Frames that are those that were here: the first of a range, or all of it.
+/// Replacement frames that are proven identical to the originals. They cover a damaged range or a prefix of it.
 #[derive(Clone, Debug)]
 pub struct Proven {
     shard: ShardId,
@@ -82,23 +79,22 @@ pub struct Proven {
 }
 
 impl Proven {
-    /// What the volume is to store.
+    /// Returns the entries to write to the volume.
     pub fn entries(&self) -> Vec<Entry> {
         self.frames.iter().cloned().map(Entry::Moved).collect()
     }
 }
 
 impl Proof {
-    /// Of a range, before its first frame.
     pub fn of(range: DamagedRange) -> Self {
         let (chain, next) = (range.before, range.first);
         Self { range, chain, next, kept: Vec::new(), bytes: 0 }
     }
 
-    /// Takes the next frame; whether it is the last.
+    /// Verifies the next frame, and returns whether it is the last of the range.
     ///
     /// # Errors
-    /// It does not follow.
+    /// Fails if the frame does not follow the previous one.
     pub fn take(&mut self, frame: Frame) -> Result<bool, RepairError> {
         let header = frame.header;
         let (shard, got, wanted) = (header.shard_id(), header.seq, self.next);
@@ -109,7 +105,7 @@ impl Proof {
             return Err(RepairError::Differs(got));
         }
         (self.chain, self.next) = (header.chain, got.next());
-        // What does not fit is only checked now: it comes again once this part is stored.
+        // Frames beyond the size limit are only verified now. They are fetched again after this part is stored.
         if self.kept.is_empty() || self.bytes + frame.encoded_len() <= PART_BYTES {
             let is_gapless = self.kept.last().is_none_or(|last| last.header.seq.next() == got);
             if is_gapless {
@@ -120,10 +116,10 @@ impl Proof {
         Ok(got == self.range.last)
     }
 
-    /// What is to be stored, once all of the range was taken.
+    /// Returns the verified frames, after the whole range was pushed.
     ///
     /// # Errors
-    /// The chains do not meet.
+    /// Fails if the chain does not match at the end of the range.
     pub fn meet(self) -> Result<Proven, RepairError> {
         let last = self.range.last;
         let meets = match &self.range.after {
@@ -138,10 +134,10 @@ impl Proof {
 }
 
 impl Reader {
-    /// The range of damaged frames around an applied one; none: nothing is known of that frame.
+    /// Returns the range of damaged frames around the applied frame `seq`. `None` if that frame is unknown.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn damaged_range(&self, shard: ShardId, seq: Seq) -> Result<Option<DamagedRange>, ReadError> {
         let Some(mark) = self.index().applied(shard)? else { return Ok(None) };
         if seq > mark.seq || seq == Seq::ZERO {
@@ -170,14 +166,16 @@ impl Reader {
         Ok(Some(DamagedRange { shard, first, last, before, after }))
     }
 
-    /// Whether the frames of a range are here after all, as they were written: they then leave the quarantine. Recovery puts
-    /// there what damage *may* have changed, on the word of the volume alone; the index knows where each applied frame lies.
+    /// Rereads a range from the disk, and releases it from quarantine if it is intact. Returns whether it was.
+    ///
+    /// Recovery quarantines everything that damage *may* have affected, using only the volume. The index knows the
+    /// exact location of each applied frame.
     pub fn reread(&self, range: &DamagedRange) -> bool {
         let DamagedRange { shard, first, last, .. } = *range;
         let mut proof = Proof::of(range.clone());
         for seq in (first.0..=last.0).map(Seq) {
             let Ok(Some(place)) = self.index().place(shard, seq) else { return false };
-            // What the kernel remembers tells nothing of the disk.
+            // Bypass the page cache, which could hide damage on the disk.
             let Ok(frame) = self.volume().read_expecting_uncached(place, shard, seq) else { return false };
             if proof.take(frame).is_err() {
                 return false;
@@ -190,13 +188,14 @@ impl Reader {
         is_whole
     }
 
-    /// Tells the index of frames that were stored again: it may not have been flushed since.
+    /// Updates the index with the locations of rewritten frames, because it may not have been flushed since they were
+    /// written.
     ///
     /// # Errors
-    /// The index does not take it.
+    /// Fails if the index cannot be updated.
     pub fn relocate(&self, shard: ShardId, moved: &[(Seq, Place)]) -> Result<(), IndexError> {
         for &(seq, place) in moved {
-            // One that the index does not know was dropped since.
+            // A frame that is not in the index has been dropped since.
             let Some(known) = self.index().place(shard, seq)?.filter(|known| *known != place) else {
                 continue;
             };
@@ -215,16 +214,18 @@ impl Reader {
         Ok(())
     }
 
-    /// Whether the index knows a checkpoint that stands for the frame, and for more than that.
+    /// Returns whether the index has a checkpoint that covers the frame and extends beyond it.
     fn is_dropped_since(&self, header: &FrameHeader) -> Result<bool, IndexError> {
         let run = self.index().dropped(header.shard_id(), header.seq)?;
         Ok(run.is_some_and(|(_, last, _)| header.kind != FrameKind::Checkpoint || last > header.last_seq()))
     }
 
-    /// What a checkpoint in the volume stands for, which lay at `from`, is dropped in the index too. Else it would be dropped with other frames next
-    /// time, and of two checkpoints that overlap no index could be made.
+    /// Applies a checkpoint from the volume to the index. `from` is the previous location of its first frame.
+    ///
+    /// Otherwise its frames would later be dropped as part of a different run, and an index cannot be rebuilt from
+    /// overlapping checkpoints.
     fn drop_again(&self, shard: ShardId, seq: Seq, place: Place, from: Place) -> Result<(), IndexError> {
-        // One that is damaged is not needed here.
+        // A damaged checkpoint is not needed here, so skip it.
         let frame = self.volume().read_expecting(place, shard, seq).ok();
         let Some(run) = frame.and_then(|frame| Dropped::of(&frame).ok()) else { return Ok(()) };
         let now = run.end().hlc.time();
@@ -232,8 +233,8 @@ impl Reader {
         self.index().settle(shard, &settled, now)
     }
 
-    /// Stores frames again: in the volume first, and once that is synced, in the index, in one batch. A crash between the
-    /// two is made good by recovery. How many frames it were.
+    /// Writes verified frames to the volume and, once they are synced, updates the index in one batch. Recovery handles
+    /// a crash between the two steps. Returns the number of frames.
     ///
     /// # Errors
     /// [`RepairError`].
@@ -252,10 +253,10 @@ impl Reader {
         Ok(self.stored_again(&proven, places)?)
     }
 
-    /// What was proven is synced again, at these places. How many frames it were.
+    /// Records in the index that the verified frames are synced at `places`. Returns the number of frames.
     ///
     /// # Errors
-    /// The index does not take it.
+    /// Fails if the index cannot be updated.
     pub fn stored_again(&self, proven: &Proven, places: Vec<Option<Place>>) -> Result<u64, IndexError> {
         let Proven { shard, frames } = proven;
         let (Some(first), Some(last)) = (frames.first(), frames.last()) else { return Ok(0) };
@@ -314,7 +315,7 @@ mod tests {
             }
             assert_eq!(proof.meet().unwrap().frames, log[2..last]);
         }
-        // Another frame in the place of the fourth, and what follows it there: each follows the one before it.
+        // Build a log that diverges at frame 4, but whose own chain is consistent.
         let mut other = log[..3].to_vec();
         for seq in 4..=6 {
             let fields = FrameHeader { events: 9, ..log[seq - 1].header };
@@ -323,7 +324,7 @@ mod tests {
         for last in [4, 6] {
             let mut proof = Proof::of(range(&log, 3, last));
             for frame in &other[2..last] {
-                proof.take(frame.clone()).expect("one-sided, it looks right");
+                proof.take(frame.clone()).expect("the frames match the chain before the range");
             }
             assert!(matches!(proof.meet(), Err(RepairError::Differs(_))));
         }

@@ -1,4 +1,4 @@
-//! Whose flushes count, and how far a majority has flushed.
+//! Defines a shard's replica set, and tracks how far a majority of it has flushed.
 
 use std::collections::BTreeMap;
 
@@ -7,23 +7,23 @@ use meridian_types::{NodeId, Seq, SetVersion};
 /// The nodes that replicate a shard in its hosting region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaSet {
-    /// Rises with each change. Flush reports carry it, so that one of another set is not counted.
+    /// Increases with each change. Flush reports carry the version, so that reports for another set are ignored.
     pub version: SetVersion,
-    /// Its members, the leader among them.
+    /// The members, including the leader.
     pub members: Vec<NodeId>,
 }
 
-/// What a leader knows of the logs that follow it, in its epoch.
+/// A leader's view of its followers' flushed marks in the current epoch.
 #[derive(Clone, Debug)]
 pub(crate) struct Majority {
     set: ReplicaSet,
-    /// By node, members and learners alike: how far it has flushed of what it is known to have in common with the
-    /// leader. A node that was not matched in this epoch has no row (fault 32).
+    /// The last flushed frame that matches the leader's log, for each member and learner. A node that was not matched
+    /// in this epoch has no entry (fault 32).
     flushed: BTreeMap<NodeId, Seq>,
 }
 
 impl Majority {
-    /// A new leadership knows nothing of the others' logs; its own matches by definition.
+    /// Creates a tracker in which only the leader's own log is matched.
     pub fn new(me: NodeId, set: ReplicaSet, flushed: Seq) -> Self {
         assert!(set.members.contains(&me), "a leader is a member of its replica set");
         Self { set, flushed: [(me, flushed)].into() }
@@ -33,24 +33,24 @@ impl Majority {
         &self.set
     }
 
-    /// The log of this node agrees with the leader's as far as it will be fed.
+    /// Records that a node's log matches the leader's, so that its flush reports count.
     pub fn matched(&mut self, node: NodeId) {
         self.flushed.entry(node).or_insert(Seq::ZERO);
     }
 
-    /// The node has lost what it had flushed: it counts for nothing before it is matched again.
+    /// Discards the flushed mark of a node that lost data. The node does not count until it is matched again.
     pub fn forget(&mut self, node: NodeId) {
         self.flushed.remove(&node);
     }
 
-    /// Counts a flush, but only of a node whose log has been matched.
+    /// Records a flush report, unless the node's log is not matched.
     pub fn flushed(&mut self, node: NodeId, seq: Seq) {
         if let Some(flushed) = self.flushed.get_mut(&node) {
             *flushed = (*flushed).max(seq);
         }
     }
 
-    /// How far a node that follows has flushed; none: it was not matched.
+    /// Returns a node's flushed mark, or `None` if it is not matched.
     pub fn of(&self, node: NodeId) -> Option<Seq> {
         self.flushed.get(&node).copied()
     }
@@ -64,7 +64,8 @@ impl Majority {
     pub fn lowest_of_majority<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> T) -> T {
         let mut values: Vec<T> = self.set.members.iter().map(|&node| value(node)).collect();
         values.sort_unstable();
-        // Of 2k+1 in rising order, k+1 have at least the k-th; of 2k, k+1 have at least the (k-1)-th.
+        // In ascending order, k+1 of 2k+1 values are at least the one at index k, and k+1 of 2k values are at least
+        // the one at index k-1.
         values[(values.len() - 1) / 2]
     }
 }

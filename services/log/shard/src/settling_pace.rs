@@ -1,30 +1,29 @@
-//! How fast files are settled: slowly enough that who publishes does not feel it, and faster than the volume grows. Pure.
-//!
-//! In: how much was written to the volume, what it holds, and how much is to be stored again. Out: how long to rest after each step. Must never let
-//! what is dead pile up for good.
+//! Throttles the compaction of volume files: slow enough not to affect publishes, but faster than the volume grows, so
+//! that dead data never accumulates.
 
 use std::time::{Duration, Instant};
 
-/// All that is due is settled within this time, in seconds,
+/// Time within which all due files should be compacted.
 const WITHIN: f64 = 600.0;
-/// or before the volume has grown by this part of itself.
+/// All due files should be compacted before the volume has grown by this fraction.
 const GROWTH: f64 = 0.5;
-/// Rests at least so many times as long as it writes,
+/// The pause after a write is at least this multiple of the write's duration.
 const REST: u32 = 3;
-/// and never longer than this, in seconds: one file is not to hold up the next look at all lanes.
+/// Caps the pause, so that one file does not delay the next retention scan.
 const REST_MOST: f64 = 0.1;
 
-/// See the module.
+/// Computes the pause between compaction writes.
 #[derive(Debug, Default)]
 pub(crate) struct SettlingPace {
-    /// How far the volume was written, and when.
+    /// The total bytes written to the volume at the last update, and the time of that update.
     seen: Option<(u64, Instant)>,
-    /// In bytes a second.
+    /// The target compaction rate, in bytes per second.
     speed: f64,
 }
 
 impl SettlingPace {
-    /// So much was ever written to the volume, so much is in it, and so much is to be stored again.
+    /// Updates the target rate from the bytes ever `written` to the volume, the bytes `stored` in it, and the bytes
+    /// `due` to be rewritten.
     pub fn look(&mut self, now: Instant, written: u64, stored: u64, due: u64) {
         let before = self.seen.replace((written, now));
         let grows = before.map_or(0.0, |(before, at)| {
@@ -35,7 +34,7 @@ impl SettlingPace {
         self.speed = (due / WITHIN).max(due * grows / (GROWTH * stored));
     }
 
-    /// How long to rest after so many bytes, which took so long to write.
+    /// Returns how long to pause after writing `bytes` in `elapsed`.
     pub fn rest(&self, bytes: usize, took: Duration, is_urgent: bool) -> Duration {
         let least = took * REST;
         if is_urgent || self.speed <= 0.0 {
@@ -52,7 +51,7 @@ mod tests {
     const MB: u64 = 1_000_000;
     const TOOK: Duration = Duration::from_millis(1);
 
-    /// After ten seconds with this rate, in bytes a second.
+    /// Returns a throttle that has observed ten seconds of writes at `rate` bytes per second.
     fn pace(rate: u64, stored: u64, due: u64) -> SettlingPace {
         let (mut pace, now) = (SettlingPace::default(), Instant::now());
         pace.look(now, 0, stored, due);
@@ -68,7 +67,7 @@ mod tests {
 
     #[test]
     fn it_is_faster_than_the_volume_grows() {
-        // By a half in 25 s.
+        // The volume grows by half in 25 s.
         let rest = pace(20 * MB, 1_000 * MB, 500 * MB).rest(MB as usize / 10, TOOK, false);
         assert_eq!(rest + TOOK, Duration::from_millis(5), "20 MB a second");
         let busy = pace(500 * MB, 1_000 * MB, 500 * MB).rest(MB as usize / 10, TOOK, false);

@@ -1,5 +1,6 @@
-//! A shard's newest frames in memory, so that live readers do not touch the disk: those that are applied, for everybody,
-//! and those that are not, for followers alone.
+//! Caches each shard's newest frames in memory, so that live readers do not touch the disk.
+//!
+//! Applied frames are available to all readers, and unapplied frames only to followers.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -8,25 +9,27 @@ use meridian_storage::{Frame, FrameKind, Place};
 use meridian_types::{Lane, Offset, Seq};
 use parking_lot::{Mutex, RwLock};
 
-/// What a frame takes beside its bytes: its places in three queues, twice over where they have just grown, and its allocation.
+/// Estimated memory overhead of a cached frame: its allocation, and its slots in three queues, doubled for queues that
+/// have just grown.
 const FRAME_OVERHEAD: usize = 256;
 
-/// The tails of all shards of a node. Together they keep at most so many bytes of applied frames, the newest of all: where a
-/// few shards have all the load, theirs are what readers want.
+/// The memory budget shared by the tails of all shards on a node. It keeps the newest applied frames across all shards,
+/// so busy shards get most of the capacity.
 #[derive(Debug)]
 pub struct Tails {
     capacity: usize,
     order: Mutex<Order>,
 }
 
-/// Every applied frame that is held, in the order in which they came.
+/// All cached applied frames, oldest first.
 #[derive(Debug, Default)]
 struct Order {
     frames: VecDeque<(Weak<Tail>, Seq, usize)>,
     bytes: usize,
 }
 
-/// The applied frames, contiguous up to the applied mark, as far back as there is room; and every frame after it.
+/// The cached end of one shard's log: as many consecutive frames up to the applied mark as fit, and every frame after
+/// it.
 #[derive(Debug)]
 pub struct Tail {
     tails: Arc<Tails>,
@@ -37,17 +40,17 @@ pub struct Tail {
 #[derive(Debug, Default)]
 struct Held {
     applied: VecDeque<Frame>,
-    /// Where each lane's frames are among them: their first offsets and seqs.
+    /// The base offset and seq of each lane's frames in `applied`.
     lanes: HashMap<Lane, VecDeque<(Offset, Seq)>>,
     unapplied: VecDeque<Unapplied>,
 }
 
-/// A frame that is not applied.
+/// A frame above the applied mark.
 #[derive(Clone, Debug)]
 pub(crate) enum Unapplied {
-    /// It came since the start.
+    /// A frame that was appended since startup.
     InMemory(Frame),
-    /// It was found at the start: the index does not know it yet.
+    /// A frame that recovery found in the volume, and that is not in the index yet.
     OnDisk(Seq, Place),
 }
 
@@ -61,17 +64,17 @@ impl Unapplied {
 }
 
 impl Tails {
-    /// Keep at most `capacity` bytes of applied frames.
+    /// Creates a cache for at most `capacity` bytes of applied frames.
     pub fn new(capacity: usize) -> Arc<Self> {
         Arc::new(Self { capacity, order: Mutex::default() })
     }
 
-    /// One more shard's.
+    /// Creates an empty tail for a shard.
     pub fn tail(self: &Arc<Self>) -> Arc<Tail> {
         Arc::new_cyclic(|me| Tail { tails: self.clone(), me: me.clone(), held: RwLock::default() })
     }
 
-    /// Counts frames that a tail holds now, and drops the oldest of all beyond the capacity.
+    /// Accounts for a tail's newly applied frames, and evicts the oldest frames of any shard that exceed the capacity.
     fn hold(&self, tail: &Weak<Tail>, frames: impl Iterator<Item = (Seq, usize)>) {
         let mut oldest: Vec<(Weak<Tail>, Seq)> = Vec::new();
         {
@@ -98,7 +101,7 @@ impl Tails {
 }
 
 impl Tail {
-    /// Forgets the applied frames up to there.
+    /// Evicts the applied frames up to and including `through`.
     fn drop_through(&self, through: Seq) {
         let mut held = self.held.write();
         let held = &mut *held;
@@ -113,7 +116,7 @@ impl Tail {
                 }
             }
         }
-        // The room of one shard's frames is another's now.
+        // Release the memory, because other shards now use this share of the capacity.
         shrink(&mut held.applied);
     }
 
@@ -122,13 +125,13 @@ impl Tail {
         self.held.write().unapplied.push_back(frame);
     }
 
-    /// Drops the frames after `after`; none of them is applied.
+    /// Removes the frames after `after`, which must all be unapplied.
     pub(crate) fn truncate(&self, after: Seq) {
         let mut held = self.held.write();
         while held.unapplied.pop_back_if(|frame| frame.seq() > after).is_some() {}
     }
 
-    /// The frames up to `through` are applied now.
+    /// Marks the frames up to `through` as applied.
     pub(crate) fn applied(&self, through: Seq) {
         let mut added = Vec::new();
         {
@@ -143,14 +146,14 @@ impl Tail {
         self.tails.hold(&self.me, added.into_iter());
     }
 
-    /// The log goes on behind frames that nobody has: what is held does not lead there.
+    /// Clears the applied frames after the log skipped dropped frames, because they are no longer contiguous with it.
     pub(crate) fn skip(&self) {
         let mut held = self.held.write();
         held.applied.clear();
         held.lanes.clear();
     }
 
-    /// A lane begins later now: readers of it are not served what is before.
+    /// Stops serving a lane's frames before its new start offset.
     pub(crate) fn trim(&self, lane: Lane, start: Offset) {
         let mut held = self.held.write();
         if let Some(frames) = held.lanes.get_mut(&lane) {
@@ -161,7 +164,7 @@ impl Tail {
         }
     }
 
-    /// The applied frame at `seq`, if it is held.
+    /// Returns the applied frame at `seq`, if it is cached.
     pub fn get(&self, seq: Seq) -> Option<Frame> {
         let held = self.held.read();
         let first = held.applied.front()?.header.seq;
@@ -169,7 +172,7 @@ impl Tail {
         held.applied.get(at).cloned()
     }
 
-    /// The lanes that have grown by applied frames after `seq`; none: what followed is not all held.
+    /// Returns the lanes that have applied frames after `seq`. `None` if some of those frames are not cached.
     pub fn lanes_after(&self, seq: Seq) -> Option<BTreeSet<Lane>> {
         let held = self.held.read();
         let first = held.applied.front()?.header.seq;
@@ -178,7 +181,8 @@ impl Tail {
         Some(grown.map(|frame| frame.header.lane()).collect())
     }
 
-    /// The applied frames from `from` on, up to `max_bytes` but at least one; none: `from` is not held.
+    /// Returns the applied frames starting at `from`, up to `max_bytes` but at least one. `None` if `from` is not
+    /// cached.
     pub fn from(&self, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         let held = self.held.read();
         let first = held.applied.front()?.header.seq;
@@ -194,8 +198,8 @@ impl Tail {
         (!frames.is_empty()).then_some(frames)
     }
 
-    /// The applied frames of a lane that hold offsets from `from` on, up to `max_bytes` but at least one where there is one, and
-    /// where the lane ends; none: `from` is not held.
+    /// Returns a lane's applied frames starting at offset `from`, and its end offset. Reads up to `max_bytes`, but at
+    /// least one frame if any exists. `None` if `from` is not cached.
     pub fn of_lane(&self, lane: Lane, from: Offset, max_bytes: usize) -> Option<(Vec<Frame>, Offset)> {
         let held = self.held.read();
         let first = held.applied.front()?.header.seq;
@@ -205,7 +209,7 @@ impl Tail {
         if from >= end {
             return Some((Vec::new(), end));
         }
-        // The frame that holds `from` is the last one that does not begin after it.
+        // The frame that contains `from` is the last one that starts at or before it.
         let at = lane.partition_point(|(base, _)| *base <= from).checked_sub(1)?;
         let mut budget = Budget { left: max_bytes, any: false };
         let frames = lane.range(at..).map_while(|(_, seq)| frame_at(*seq));
@@ -213,8 +217,8 @@ impl Tail {
         Some((frames, end))
     }
 
-    /// The frames from `from` on that are not applied, up to `max_bytes` but at least one; none: `from` is applied, or
-    /// beyond the log's end.
+    /// Returns the unapplied frames starting at `from`, up to `max_bytes` but at least one. `None` if `from` is applied
+    /// or beyond the log end.
     pub(crate) fn unapplied(&self, from: Seq, max_bytes: usize) -> Option<Vec<Unapplied>> {
         let held = self.held.read();
         let first = held.unapplied.front()?.seq();
@@ -230,7 +234,7 @@ impl Tail {
     }
 }
 
-/// Gives back the room of a queue that is mostly empty.
+/// Releases the spare capacity of a queue that is mostly empty.
 fn shrink<T>(queue: &mut VecDeque<T>) {
     if queue.capacity() > 64 && queue.len() < queue.capacity() / 4 {
         queue.shrink_to(2 * queue.len());
@@ -238,7 +242,7 @@ fn shrink<T>(queue: &mut VecDeque<T>) {
 }
 
 impl Held {
-    /// A gap (after a replay, whose frames are not in memory) starts the applied ones anew.
+    /// Adds an applied frame. A gap clears the cache first. Gaps follow a replay, whose frames are not in memory.
     fn push(&mut self, frame: Frame) {
         if self.applied.back().is_some_and(|last| last.header.seq.next() != frame.header.seq) {
             self.applied.clear();
@@ -252,7 +256,7 @@ impl Held {
     }
 }
 
-/// So many bytes, but at least one frame.
+/// A byte limit that always admits at least one frame.
 struct Budget {
     left: usize,
     any: bool,
@@ -280,7 +284,7 @@ mod tests {
         tail.applied(seq);
     }
 
-    /// What one of [`frame`] counts.
+    /// Returns the cache cost of one [`frame`].
     fn cost() -> usize {
         frame(1).encoded_len() + FRAME_OVERHEAD
     }
@@ -354,7 +358,7 @@ mod tests {
     #[test]
     fn gives_a_lanes_frames_as_far_as_it_goes_back() {
         let tail = Tails::new(5 * cost()).tail();
-        // Two lanes in turn, two events a frame.
+        // Alternate between two lanes, with two events in each frame.
         for seq in 1..=6u64 {
             let mut frame = frame(seq);
             let header = &mut frame.header;
@@ -383,7 +387,7 @@ mod tests {
         let tail = Tails::new(3 * cost()).tail();
         for seq in 1..=5 {
             let mut frame = frame(seq);
-            // The fourth is no lane's.
+            // The fourth frame belongs to no lane.
             if seq != 4 {
                 (frame.header.kind, frame.header.partition) = (FrameKind::Events, Partition(seq as u32));
             }

@@ -1,4 +1,5 @@
-//! The task that executes a replica's effects: the only place where a shard meets channels, the volume and the index.
+//! Runs the task that executes a replica's effects. This is the only place where a shard uses channels, the volume and
+//! the index.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,37 +23,37 @@ use crate::{
     Reader, Reject, Replica, RequestId, Tail, Totals, frame_effects, tail,
 };
 
-/// Messages handled before the frames that came of them are queued as one submission.
+/// Maximum number of requests handled before their frames are submitted to the volume together.
 const BURST: usize = 256;
 
-/// After how long a follower's question is taken up again that met a frame which cannot be read.
+/// Delay before retrying a follower's probe that hit an unreadable frame.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
-/// The most frames that are applied in one batch.
+/// Maximum number of frames applied in one index batch.
 const APPLY_RUN: usize = 4096;
 
-/// How many partitions a stream has, as this node knows it now; 0: it does not know the stream.
+/// Returns a stream's current partition count as known to this node, or 0 if the stream is unknown.
 pub type PartitionCounts = Arc<dyn Fn(StreamId) -> u32 + Send + Sync>;
 
-/// Effects that have room from step to step.
+/// Maximum capacity of the effects buffer that is retained between steps.
 const EFFECTS: usize = 1024;
 
 enum Synced {
-    /// Where frames lie, and how far the log is told to be applied.
+    /// The locations of the synced frames, and the applied mark that was synced with them.
     Frames(Vec<(LogPoint, Place)>, Seq),
     Truncation(LogPoint),
     Promise(LeaderEpoch),
     Sure,
-    /// The log's last frame lies there now.
+    /// The log's last frame was rewritten at this location.
     End(FrameHeader, Place),
 }
 
-/// A frame on its way from the log's end into the index.
+/// A frame that is appended but not yet applied to the index.
 pub(crate) struct Unapplied {
     pub effects: FrameEffects,
-    /// Its place is known.
+    /// Whether the frame is synced, so that its location is known.
     pub flushed: bool,
-    /// Where events are traced.
+    /// Set if event tracing is enabled.
     pub traced: Option<Box<Traced>>,
 }
 
@@ -73,44 +74,45 @@ pub(crate) struct ShardTask {
     pub unapplied: VecDeque<Unapplied>,
     pub totals: Totals,
     pub mark_after: Duration,
-    /// How far the volume says that the log was applied.
+    /// The applied mark that recovery found in the volume.
     pub was_applied: Seq,
 }
 
-/// What the task carries from step to step.
+/// The mutable state of a running shard task.
 struct Running {
     task: ShardTask,
     answers: Answers,
-    /// Committed and flushed, and to be applied before anything else happens: once for all that was flushed meanwhile.
+    /// The last frame to apply before the next input is handled. Deferring it lets several flush reports share one
+    /// index batch.
     to_apply: Option<Seq>,
-    /// Kept for its memory.
+    /// A buffer that is reused between steps.
     effects: Vec<Effect>,
-    /// Queued for the volume in the next submission.
+    /// Entries for the next submission to the volume.
     to_submit: Vec<Entry>,
-    /// How far the volume was told that the log is applied, and how far that is synced.
+    /// The last applied mark submitted to the volume. `synced_mark` is the last one synced.
     marking: Seq,
     marked: Seq,
-    /// When it is told more, unless frames take it along before.
+    /// The time at which to write the applied mark, unless it is submitted with frames before then.
     mark_at: Option<Instant>,
     applied_hlc: Hlc,
     fault: Option<CopyFault>,
     synced: mpsc::UnboundedSender<Synced>,
-    /// Its own inbox; weak, for the task ends with its handles.
+    /// Sends to the task's own inbox. It is weak, because the task must end when all handles are dropped.
     itself: mpsc::WeakSender<Request>,
     fences: Vec<(LeaderEpoch, oneshot::Sender<FenceAnswer>)>,
-    /// Begun by this node itself, where it is the only one.
+    /// An election that this node started itself, as the sole replica.
     election: Option<Election>,
     progress: watch::Sender<Progress>,
-    /// Frames were appended that nobody who watches was woken for.
+    /// Whether frames were appended without waking the watchers.
     untold: bool,
-    /// Other nodes are fed from this log, as soon as it grows.
+    /// Whether followers are fed from this log, and so must be woken by each append.
     feeds: bool,
-    /// Frames that wait for a checkpoint before them.
+    /// Frames that wait for an earlier checkpoint to be installed.
     behind: Behind,
 }
 
 impl ShardTask {
-    /// Starts the task. It asks placement for a leadership at once.
+    /// Spawns the task, which immediately asks placement for an election.
     pub fn spawn(self) -> (ShardHandle, tokio::task::JoinHandle<()>) {
         let (requests, inbox) = mpsc::channel(BURST);
         let (synced, synced_inbox) = mpsc::unbounded_channel();
@@ -140,7 +142,8 @@ impl ShardTask {
             feeds: false,
             behind: Behind::default(),
         };
-        // Before anybody sees it: what it shows is what is left, where others are lost.
+        // Apply up to the recovered mark before the shard is visible. If other replicas are lost, its reported
+        // progress decides what survives.
         running.step(Input::WasApplied(running.task.was_applied));
         running.apply_due();
         running.show(true);
@@ -160,14 +163,15 @@ impl Running {
         let mut burst = Vec::with_capacity(BURST);
         loop {
             let mut flushed = false;
-            // Flush reports first: they free memory and answer clients.
+            // Handle flush reports first, because they free memory and acknowledge clients.
             tokio::select! {
                 biased;
                 Some(report) = synced.recv() => {
                     flushed = true;
                     self.on_synced(report);
                     while let Ok(report) = synced.try_recv() {
-                        // One batch for the index of all that was flushed; before anything else it has what it is to have.
+                        // Consecutive frame reports share one index batch. Any other report needs the index to be up
+                        // to date first.
                         if !matches!(report, Synced::Frames(..)) {
                             self.apply_due();
                         }
@@ -195,8 +199,10 @@ impl Running {
         }
     }
 
-    /// Takes what waited for a checkpoint, as far as that can be now. Nothing else happens to the shard while a checkpoint is written: what
-    /// comes next in the volume must be what comes next in the log.
+    /// Processes the queued checkpoints and frames as far as possible.
+    ///
+    /// The shard handles nothing else while a checkpoint is written, because the order in the volume must match the
+    /// order of the log.
     async fn go_on_behind(&mut self) {
         while let Some(next) = self.behind.take_next() {
             match next {
@@ -214,7 +220,7 @@ impl Running {
                         continue;
                     }
                     match self.task.replica.may_skip(epoch) {
-                        // A hole before it means that something was lost on the way.
+                        // A hole before the checkpoint would mean that frames were lost in transit.
                         Some(true) if frame.header.seq <= next => {}
                         None => return,
                         Some(_) => {
@@ -233,7 +239,8 @@ impl Running {
         }
     }
 
-    /// Goes on behind the frames that a checkpoint stands for. False: the node stops.
+    /// Writes a checkpoint and skips the frames that it replaces. Returns `false` if the node is stopping or the
+    /// checkpoint is invalid.
     async fn skip(&mut self, checkpoint: &Frame, next: Seq) -> bool {
         let (shard, index) = (self.task.shard, self.task.index.clone());
         let run = match Dropped::of(checkpoint) {
@@ -244,7 +251,7 @@ impl Running {
                 return false;
             }
         };
-        // Whatever events this copy has of a lane stay, also where later ones are gone.
+        // Keep the events that this replica already has in each lane, even if later ones were dropped.
         let run = run.for_copy(next, |stream, partition| {
             let lane = index.lane(Lane { stream, partition, origin: shard.origin }).ok().flatten()?;
             (lane.start < lane.end).then_some(lane.start)
@@ -281,7 +288,7 @@ impl Running {
         let begun = self.task.placement.begin(self.task.shard, promised, replica.end().end());
         if let Some(election) = begun {
             let epoch = election.epoch;
-            // Nobody else has a part in it, so what was begun is what is known here.
+            // There is no other replica, so the local promise is the latest epoch.
             self.step(Input::Begun { epoch: promised, untouched: false });
             self.election = Some(election);
             self.step(Input::Fence { epoch });
@@ -299,7 +306,8 @@ impl Running {
                     self.load_producer(publish.stream, publish.partition, producer.id);
                 }
                 if let Some(choice) = &mut publish.choice {
-                    // As it is when the batch's turn comes: what was under way when the stream grew may be long on its way.
+                    // Use the current partition count, because partitions may have been added while the batch was in
+                    // transit or queued.
                     choice.of = choice.of.max((self.task.partitions)(publish.stream));
                 }
                 self.step(Input::Publish(publish));
@@ -321,7 +329,7 @@ impl Running {
                 }
             }
             Request::Fence(epoch, reply) => {
-                // A full disk answers no fence, and whoever asked asks again.
+                // Discard abandoned fences. They go unanswered while the disk is full, and callers retry.
                 self.fences.retain(|(_, reply)| !reply.is_closed());
                 self.fences.push((epoch, reply));
                 self.step(Input::Fence { epoch });
@@ -338,7 +346,8 @@ impl Running {
             Request::From(node, Message::Frames { epoch, frames, committed })
                 if self.behind.must_take(&frames) =>
             {
-                // What is here already may be committed by now, and has to be applied before a checkpoint is taken.
+                // Pass on the committed mark now, because earlier frames must be applied before a checkpoint is
+                // installed.
                 let message = Message::Committed { epoch, seq: committed };
                 self.step(Input::From { node, message, held: None });
                 self.behind.take(epoch, Sender::Leader(node, committed), frames);
@@ -357,14 +366,15 @@ impl Running {
         }
     }
 
-    /// What the replica has to know of its applied log to hear this; none: it cannot be read now, and is asked again once
-    /// it may have been repaired.
+    /// Looks up the applied frame that the replica needs to handle `message`, if any. Returns `None` if the frame is
+    /// unreadable, and retries the message later, when it may be repaired.
     fn look_up(&self, node: NodeId, message: &Message) -> Option<Option<LogPoint>> {
         let Some((seq, epoch)) = self.task.replica.must_look_up(message) else { return Some(None) };
         if let Message::Probe { at, applied, .. } = message
             && self.task.reader.is_dropped(self.task.shard, seq).unwrap_or(false)
         {
-            // Nobody can compare it any more. What its sender has applied was committed, as all of a copy was.
+            // The frame was dropped and cannot be compared. Accept it if the sender knows that it is committed, as all
+            // frames of a mirror are.
             let agrees = *applied || self.task.home == Home::Copy;
             return Some(Some(if agrees { *at } else { LogPoint::START }));
         }
@@ -407,7 +417,7 @@ impl Running {
             Synced::Sure => self.step(Input::Sure),
             Synced::End(header, place) => {
                 match self.task.index.relocate(self.task.shard, &[(header, place)]) {
-                    // Not applied: it was dropped meanwhile.
+                    // `NotApplied` means that the frame was dropped in the meantime.
                     Ok(()) | Err(IndexError::NotApplied { .. }) => {}
                     Err(error) => self.die(format!("cannot write to the index: {error}")),
                 }
@@ -421,7 +431,7 @@ impl Running {
                 let mut last = None;
                 for (point, place) in places {
                     let at = point.seq.0.checked_sub(first.0).and_then(|at| usize::try_from(at).ok());
-                    // What was truncated while it was written is not there any more, or another frame is.
+                    // A frame that was truncated during the write is gone, or has been replaced by another.
                     if let Some(frame) = at.and_then(|at| self.task.unapplied.get_mut(at))
                         && frame.effects.header.chain == point.chain
                     {
@@ -442,18 +452,18 @@ impl Running {
     }
 
     fn step(&mut self, input: Input) {
-        // An effect may be a step of its own, which then finds no memory kept and makes its own.
+        // An effect may cause a nested step, which finds the buffer taken and allocates its own.
         let mut effects = std::mem::take(&mut self.effects);
         self.task.replica.step(input, self.task.clock.now(), &mut effects);
         for effect in effects.drain(..) {
             self.execute(effect);
         }
-        // A step of many acknowledgements is not to leave its room behind for good.
+        // A step with many acknowledgements must not leave a large buffer allocated permanently.
         effects.shrink_to(EFFECTS);
         self.effects = effects;
     }
 
-    /// The one place where effects happen.
+    /// Executes one effect. All effects go through this function.
     fn execute(&mut self, effect: Effect) {
         match effect {
             Effect::Append(frame) => {
@@ -466,7 +476,7 @@ impl Running {
             }
             Effect::Truncate { after } => self.truncate(after),
             Effect::Promise(promise) => {
-                // Its own submission: what it follows is queued before it.
+                // Submit the earlier frames first, then the promise on its own.
                 self.submit();
                 let synced = self.synced.clone();
                 self.task.writer.submit(Submission {
@@ -503,7 +513,7 @@ impl Running {
         }
     }
 
-    /// A caller that has gone needs no answer; its events stay.
+    /// Completes a request. If the caller has gone, the result is dropped but its events stay stored.
     fn answer(&mut self, request: RequestId, result: Result<Ack, Reject>) {
         match (self.answers.take(request), result) {
             (Some(Answer::Publish(reply)), result) => reply.tell(result),
@@ -553,7 +563,8 @@ impl Running {
         });
     }
 
-    /// What is queued but not submitted goes first, so that the truncation finds it in the volume's queue.
+    /// Truncates the log after `after`. Pending entries are submitted first, so that the truncation finds them in the
+    /// volume's queue.
     fn truncate(&mut self, after: LogPoint) {
         self.submit();
         while self.task.unapplied.pop_back_if(|frame| frame.effects.header.seq > after.seq).is_some() {}
@@ -569,14 +580,14 @@ impl Running {
         });
     }
 
-    /// Where nothing follows a truncation, the volume does not know where the log's last frame lies, and a start would have to look for it in
-    /// all files.
+    /// Rewrites the last frame after a truncation that no append follows. Otherwise the volume would not know where
+    /// that frame is, and recovery would have to search all files.
     fn store_end_again(&self) {
         let (shard, end) = (self.task.shard, self.task.replica.end().seq);
         if end == Seq::ZERO || end != self.applied() {
             return;
         }
-        // One that cannot be read is repaired by others, and looked for.
+        // Skip an unreadable frame. It is repaired from other replicas, and recovery searches for it.
         let frames = self.task.reader.frames(shard, end, 1).unwrap_or_default();
         let Some(last) = frames.into_iter().next() else { return };
         let (synced, header) = (self.synced.clone(), last.header);
@@ -591,7 +602,7 @@ impl Running {
         });
     }
 
-    /// Brings into the index what is to be there, until a step has no more for it.
+    /// Applies frames to the index until the replica requests no more.
     fn apply_due(&mut self) {
         while let Some(through) = self.to_apply.take() {
             self.apply(through);
@@ -602,14 +613,14 @@ impl Running {
         let count = usize::try_from(through.0 - self.applied().0)
             .unwrap_or(usize::MAX)
             .min(self.task.unapplied.len());
-        // Step by step: all that a new index lacks would be one batch in memory otherwise.
+        // Apply in bounded batches, because rebuilding an index in one batch would use too much memory.
         let mut left = count;
         while left > 0 {
             left -= self.apply_run(left.min(APPLY_RUN));
         }
     }
 
-    /// Applies the next `count` frames at once; how many these were.
+    /// Applies the next `count` frames in one batch, and returns `count`.
     fn apply_run(&mut self, count: usize) -> usize {
         let run: Vec<Unapplied> = self.task.unapplied.drain(..count).collect();
         let Some(through) = run.last().map(|last| last.effects.header.seq) else { return count };
@@ -617,7 +628,7 @@ impl Running {
             self.die(format!("frames up to {through} would be applied before they are flushed"));
             return count;
         }
-        // Of all replicas, the leader alone tells of them.
+        // Only the leader emits traces, so that each batch is traced once.
         let traces = self.task.traces.as_ref().filter(|_| self.task.replica.leads().is_some());
         let traces = traces.map(|traces| (traces.clone(), SystemTime::now()));
         let effects: Vec<FrameEffects> = run.iter().map(|frame| frame.effects.clone()).collect();
@@ -641,7 +652,7 @@ impl Running {
         count
     }
 
-    /// Has the volume told how far the log is applied.
+    /// Queues the applied mark for the volume, if it has advanced.
     fn mark(&mut self) {
         let (shard, through) = (self.task.shard, self.applied());
         if through > self.marking {
@@ -677,8 +688,10 @@ impl Running {
         });
     }
 
-    /// Shows what is now. Whoever watches is woken by what has changed, but by frames that are only appended where others have to
-    /// take them: their flush is shown next, and that is soon enough for everybody else.
+    /// Publishes the current progress and wakes the watchers if it changed.
+    ///
+    /// An append alone wakes them only if followers are being fed. For other watchers, the following flush is soon
+    /// enough.
     fn show(&mut self, flushed: bool) {
         let now = self.task.progress(self.applied_hlc, self.marked, self.fault.clone());
         let tells_appended = flushed || self.feeds;
@@ -699,7 +712,7 @@ impl Running {
     }
 }
 
-/// Never, where there is nothing to wait for: an idle shard has no timer.
+/// Sleeps until `deadline`, or forever if it is `None`, so that an idle shard has no timer.
 async fn at(when: Option<Instant>) {
     match when {
         Some(when) => tokio::time::sleep_until(when).await,

@@ -12,7 +12,7 @@ use crate::{Publish, RequestId};
 
 pub const SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(3) };
 
-/// A frame of no particular log.
+/// Returns a Tick frame with the given seq that is not chained to any log.
 pub fn frame(seq: u64) -> Frame {
     Frame::build(
         FrameHeader {

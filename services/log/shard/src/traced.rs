@@ -1,4 +1,4 @@
-//! Tells whoever traces events which batches this node, as a leader, has stored.
+//! Emits trace steps for the batches that this node stores as leader.
 
 use std::time::SystemTime;
 
@@ -7,20 +7,20 @@ use meridian_storage::{Frame, FrameKind};
 
 use crate::Home;
 
-/// A frame of events that is on its way to the disk, where somebody traces.
+/// An Events frame that is being written while tracing is enabled.
 pub(crate) struct Traced {
     frame: Frame,
     since: SystemTime,
 }
 
 impl Traced {
-    /// A frame that is appended now.
+    /// Starts timing a frame that was just appended. Returns `None` unless it is an Events frame.
     pub fn new(frame: &Frame) -> Option<Box<Self>> {
         let is_batch = frame.header.kind == FrameKind::Events;
         is_batch.then(|| Box::new(Self { frame: frame.clone(), since: SystemTime::now() }))
     }
 
-    /// It is committed, and on disk at `now`.
+    /// Emits the trace step for the frame, which was committed and on disk at `now`.
     pub fn stored(self, home: Home, now: SystemTime, traces: &dyn Traces) {
         let header = self.frame.header;
         traces.take(TakenStep {

@@ -1,14 +1,14 @@
-//! A buffer whose first byte lies at a block boundary, as reads and writes past the page cache want it.
+//! Provides a block-aligned buffer, as direct I/O requires.
 
-/// The unit of rounds, and what direct I/O is aligned to.
+/// Block size in bytes. Rounds and direct I/O are aligned to it.
 pub const BLOCK: usize = 4096;
 
-/// Rounds up to whole blocks.
+/// Rounds `bytes` up to a multiple of the block size.
 pub const fn to_blocks(bytes: u64) -> u64 {
     bytes.div_ceil(BLOCK as u64) * BLOCK as u64
 }
 
-/// A growable, block-aligned byte buffer. Kept and reused: growing copies.
+/// A growable, block-aligned byte buffer. Reuse it where possible, because growing copies the contents.
 #[derive(Debug)]
 pub struct AlignedBuf {
     raw: Vec<u8>,
@@ -17,38 +17,36 @@ pub struct AlignedBuf {
 }
 
 impl AlignedBuf {
-    /// An empty buffer with room for `capacity` bytes.
+    /// Creates an empty buffer with space for `capacity` bytes.
     pub fn with_capacity(capacity: usize) -> Self {
-        // One block more than asked for, so that an aligned start is always inside; found without unsafe code.
+        // Allocate one extra block, so that an aligned start always exists without unsafe code.
         let raw = vec![0u8; capacity + BLOCK];
         let start = raw.as_ptr().align_offset(BLOCK).min(BLOCK);
         Self { raw, start, len: 0 }
     }
 
-    /// A buffer of `len` zeros.
+    /// Creates a buffer of `len` zeros.
     pub fn zeroed(len: usize) -> Self {
         let mut buf = Self::with_capacity(len);
         buf.len = len;
         buf
     }
 
-    /// How many bytes are in it.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Empties it and keeps the memory.
+    /// Empties the buffer and keeps its allocation.
     pub fn clear(&mut self) {
         self.len = 0;
     }
 
-    /// Sets the length; bytes that are new hold whatever was there before.
+    /// Sets the length. Newly exposed bytes keep their previous contents.
     pub fn set_len(&mut self, len: usize) {
         self.grow(len);
         self.len = len;
     }
 
-    /// Appends bytes.
     pub fn extend(&mut self, bytes: &[u8]) {
         let end = self.len + bytes.len();
         self.grow(end);
@@ -64,12 +62,10 @@ impl AlignedBuf {
         self.len = end;
     }
 
-    /// The bytes.
     pub fn bytes(&self) -> &[u8] {
         &self.raw[self.start..self.start + self.len]
     }
 
-    /// The bytes, to be changed in place.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         &mut self.raw[self.start..self.start + self.len]
     }

@@ -1,11 +1,11 @@
-//! Checkpoint frames: one stands for a run of a shard's frames that were dropped, and says what they came to.
+//! Encodes and decodes checkpoint frames. A checkpoint replaces a run of a shard's dropped frames, and summarises them.
 //!
-//! In: the dropped frames' headers, and what the index remembers of producers whose last batches they are. Out: a frame whose `seq` is the first of
-//! them and whose `base offset` the last, with that one's epoch, hlc and chain: the next frame follows it as it followed the last. So whoever
-//! copies the log goes on behind it, knows where each lane ends, and answers retries. Made by each node for itself: two copies of a log may
-//! have dropped different runs of it, and no digest covers them.
+//! Its `seq` is that of the first dropped frame, and its `base offset` is the seq of the last. It carries the last
+//! frame's epoch, HLC and chain hash, so the next frame follows it. From a checkpoint, a replica can continue the log,
+//! learn where each lane ends, and recognise retries. Each node creates its own checkpoints, so two replicas may have
+//! dropped different runs, and no digest covers them.
 //!
-//! The payload, little endian: version u8 ‖ count u32 ‖ count × lane ‖ count u32 ‖ count × producer, where
+//! The payload is little endian: version u8 ‖ count u32 ‖ count × lane ‖ count u32 ‖ count × producer, where
 //!
 //! ```text
 //! lane      stream u64 ‖ partition u32 ‖ tenant u32 ‖ start u64 ‖ end u64 ‖ events u64 ‖ bytes u64 ‖ last hlc u64 ‖ last timestamp u64
@@ -13,8 +13,8 @@
 //! batch     first sequence i32 ‖ last sequence i32 ‖ base offset u64 ‖ seq u64 ‖ hlc u64
 //! ```
 //!
-//! `events` and `bytes` are those that were dropped. A checkpoint names the [`CHECKPOINT_PRODUCERS_MAX`] producers that wrote last; a copy that
-//! begins behind it knows nothing of the others.
+//! `events` and `bytes` count the dropped data. A checkpoint includes only the [`CHECKPOINT_PRODUCERS_MAX`] producers
+//! that wrote most recently, so a replica that starts from it does not know the others.
 
 use std::collections::BTreeMap;
 
@@ -30,9 +30,9 @@ const VERSION: u8 = 1;
 const LANE_BYTES: usize = 64;
 const PRODUCER_BYTES: usize = 23;
 const BATCH_BYTES: usize = 32;
-/// More lanes are not said by one.
+/// Maximum number of lanes in one checkpoint.
 pub const CHECKPOINT_LANES_MAX: usize = 200_000;
-/// Nor are more producers: those that wrote last are.
+/// Maximum number of producers in one checkpoint. Those that wrote most recently are kept.
 pub const CHECKPOINT_PRODUCERS_MAX: usize = 20_000;
 
 const PRODUCER_BYTES_MAX: usize = PRODUCER_BYTES + PRODUCER_BATCHES * BATCH_BYTES;
@@ -41,53 +41,51 @@ const _: () = assert!(
         <= FRAME_PAYLOAD_BYTES_MAX
 );
 
-/// A producer in a lane of the shard.
+/// Identifies a producer in a lane of the shard.
 type ProducerKey = (StreamId, Partition, ProducerId);
 
-/// What the dropped frames of a lane came to.
+/// A summary of one lane's dropped frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DroppedLane {
-    /// The tenant whose stream it is.
+    /// The tenant that owns the stream.
     pub tenant: TenantId,
-    /// Where the lane begins. Mostly at the end: lanes lose their beginnings. A copy that was away for long may keep what it had before.
+    /// The lane's start offset. It usually equals `end`, but a replica that was offline for long may keep its older
+    /// events.
     pub start: Offset,
     /// The offset after the last dropped event.
     pub end: Offset,
-    /// Dropped events.
+    /// Number of dropped events.
     pub events: u64,
     /// Dropped payload bytes.
     pub bytes: u64,
-    /// The hlc of the last dropped frame.
+    /// The HLC timestamp of the last dropped frame.
     pub last_hlc: Hlc,
-    /// The highest timestamp that is known of them.
+    /// The highest known timestamp of the dropped events.
     pub last_timestamp: Timestamp,
 }
 
-/// The last of dropped frames.
+/// The position of the last frame in a dropped run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DroppedEnd {
-    /// Its seq.
     pub seq: Seq,
-    /// Its log epoch.
     pub log_epoch: LogEpoch,
-    /// Its hlc.
     pub hlc: Hlc,
-    /// Its chain: what the next frame must follow.
+    /// The chain hash that the next frame must continue.
     pub chain: Chain,
 }
 
-/// A run of frames that are dropped.
+/// A summary of consecutive dropped frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dropped {
     first: Seq,
     last: FrameHeader,
     lanes: BTreeMap<(StreamId, Partition), DroppedLane>,
-    /// Batches in these frames that may be sent again.
+    /// The batches in the run that their producers may still retry.
     producers: BTreeMap<ProducerKey, ProducerState>,
 }
 
 impl Dropped {
-    /// A run that begins with this frame. `timestamp`: the highest of its events.
+    /// Starts a run with one frame. `timestamp` is the highest timestamp of its events.
     pub fn new(header: &FrameHeader, timestamp: Timestamp) -> Self {
         let (lanes, producers) = Default::default();
         let mut run = Self { first: header.seq, last: *header, lanes, producers };
@@ -95,10 +93,10 @@ impl Dropped {
         run
     }
 
-    /// The run that a checkpoint stands for.
+    /// Decodes the run that a checkpoint replaces.
     ///
     /// # Errors
-    /// The frame is none, or says nothing that this version can read.
+    /// Fails if the frame is not a checkpoint, or this version cannot decode it.
     pub fn of(checkpoint: &Frame) -> Result<Self, &'static str> {
         let header = checkpoint.header;
         let said = if header.kind == FrameKind::Checkpoint { read(&checkpoint.payload) } else { None };
@@ -109,33 +107,33 @@ impl Dropped {
         Ok(Self { first: header.seq, last: header, lanes, producers })
     }
 
-    /// The first frame that is dropped.
+    /// Returns the seq of the first dropped frame.
     pub fn first(&self) -> Seq {
         self.first
     }
 
-    /// The last frame that is dropped.
+    /// Returns the seq of the last dropped frame.
     pub fn last(&self) -> Seq {
         self.last.last_seq()
     }
 
-    /// What the next frame goes on from.
+    /// Returns the position from which the next frame continues.
     pub fn end(&self) -> DroppedEnd {
         let FrameHeader { log_epoch, hlc, chain, .. } = self.last;
         DroppedEnd { seq: self.last(), log_epoch, hlc, chain }
     }
 
-    /// What each lane came to.
+    /// Returns the summary of each lane.
     pub fn lanes(&self) -> impl Iterator<Item = (StreamId, Partition, &DroppedLane)> {
         self.lanes.iter().map(|((stream, partition), lane)| (*stream, *partition, lane))
     }
 
-    /// What is remembered of producers whose last batches are among these frames.
+    /// Returns the state of the producers that have recent batches in the run.
     pub fn producers(&self) -> impl Iterator<Item = (StreamId, Partition, ProducerId, &ProducerState)> {
         self.producers.iter().map(|((stream, partition, id), state)| (*stream, *partition, *id, state))
     }
 
-    /// One of these frames holds a batch that its producer may send again.
+    /// Records a batch in the run that its producer may still retry.
     pub fn remember(
         &mut self,
         (stream, partition, id): (StreamId, Partition, ProducerId),
@@ -146,21 +144,21 @@ impl Dropped {
         state.or_insert_with(|| ProducerState::new(epoch)).add(epoch, batch);
     }
 
-    /// The length of the frame that stands for it; less, where that leaves producers out.
+    /// Returns the encoded size of the checkpoint frame. This is an upper bound if producers are omitted.
     pub(crate) fn frame_len(&self) -> usize {
         let batches: usize = self.producers.values().map(|state| state.batches.len()).sum();
         let lanes = self.lanes.len() * LANE_BYTES;
         FRAME_HEADER_BYTES + 9 + lanes + self.producers.len() * PRODUCER_BYTES + batches * BATCH_BYTES
     }
 
-    /// Adds the frame that comes next.
+    /// Extends the run with the next frame.
     pub fn add(&mut self, header: &FrameHeader, timestamp: Timestamp) {
         debug_assert_eq!(header.seq, self.last().next(), "a run has no gap");
         self.count(header, timestamp);
         self.last = *header;
     }
 
-    /// Adds the run that comes next, if one checkpoint can say both.
+    /// Appends `next` if it is adjacent and both runs fit in one checkpoint. Returns whether it did.
     pub fn join(&mut self, next: &Self) -> bool {
         if next.first != self.last().next() || self.lanes.len() + next.lanes.len() > CHECKPOINT_LANES_MAX {
             return false;
@@ -181,7 +179,8 @@ impl Dropped {
         true
     }
 
-    /// The same for a copy whose log goes on with frame `first`. `kept`: where each lane begins that holds events there: these stay.
+    /// Adapts the run for a replica whose next frame is `first`. `retained_start` returns the start offset of each lane
+    /// that has events on that replica, and those events are kept.
     pub fn for_copy(
         mut self,
         first: Seq,
@@ -199,7 +198,7 @@ impl Dropped {
         self
     }
 
-    /// The frame that stands for it.
+    /// Encodes the run as a checkpoint frame.
     pub fn frame(&self) -> Frame {
         let mut payload = Vec::with_capacity(self.frame_len());
         payload.put_u8(VERSION);
@@ -247,7 +246,8 @@ impl Dropped {
         frame
     }
 
-    /// The last batch of the producer that is named and wrote before all others that are. None: there is room for all.
+    /// Returns the seq that a producer's last batch must reach for the producer to be included. `None` if all producers
+    /// fit.
     fn named_since(&self) -> Option<Seq> {
         let left_out =
             self.producers.len().checked_sub(CHECKPOINT_PRODUCERS_MAX).filter(|count| *count > 0)?;
@@ -280,7 +280,7 @@ impl Dropped {
 
 type Said = (BTreeMap<(StreamId, Partition), DroppedLane>, BTreeMap<ProducerKey, ProducerState>);
 
-/// None: it is not what this version writes.
+/// Decodes a checkpoint payload. Returns `None` if it is malformed or has another version.
 fn read(mut payload: &[u8]) -> Option<Said> {
     let bytes = &mut payload;
     if bytes.try_get_u8().ok()? != VERSION {
@@ -315,7 +315,7 @@ fn read(mut payload: &[u8]) -> Option<Said> {
     bytes.is_empty().then_some((lanes, producers))
 }
 
-/// How many follow, each of so many bytes at least.
+/// Reads an item count, and checks it against `max_count` and the remaining bytes.
 fn count(bytes: &mut &[u8], len: usize, most: usize) -> Option<usize> {
     let count = bytes.try_get_u32_le().ok()? as usize;
     (count <= most && count * len <= bytes.len()).then_some(count)
@@ -391,7 +391,7 @@ mod tests {
         RememberedBatch { first_sequence: sequence, last_sequence: sequence, base_offset, seq, hlc }
     }
 
-    /// Frames `first` to `last` of one lane, each by the producer of its number.
+    /// Returns a run of frames `first` to `last` in one lane. Each frame's producer ID equals its seq.
     fn run(first: u64, last: u64) -> Dropped {
         let header = |seq| events(seq, 7, seq, 1, Chain::GENESIS).header;
         let mut run = Dropped::new(&header(first), Timestamp(1));

@@ -1,11 +1,11 @@
-//! The frame: the unit of a shard's log, the same bytes in every copy.
+//! Encodes and decodes frames, the unit of a shard's log.
 //!
-//! In: fields and a payload, or bytes from a disk or a wire. Out: bytes, or a frame whose two CRCs have been checked.
-//! Must never hold anything that is local to one volume, and never panic on bytes.
+//! A frame is byte-identical on every replica, so it holds nothing specific to one volume. Decoding checks both CRCs
+//! and never panics.
 //!
-//! The header, little endian, [`FRAME_HEADER_BYTES`] bytes; the payload follows at once:
+//! The header is [`FRAME_HEADER_BYTES`] bytes, little endian, and is followed directly by the payload:
 //!
-//! | at | bytes | field |
+//! | offset | bytes | field |
 //! | --- | --- | --- |
 //! | 0 | 1 | kind ([`FrameKind`]); 0x80 and above are volume records ([`crate::record`]), never frames |
 //! | 1 | 1 | version: 1 |
@@ -21,7 +21,7 @@
 //! | 52 | 4 | partition |
 //! | 56 | 4 | payload length |
 //! | 60 | 4 | crc32c of the payload |
-//! | 64 | 16 | chain: xxh3-128 over (the previous frame's chain ‖ bytes 0..64 of this header), little endian |
+//! | 64 | 16 | chain: xxh3-128 over (previous frame's chain ‖ bytes 0..64 of this header) |
 //! | 80 | 4 | reserved: zero |
 //! | 84 | 4 | crc32c of bytes 0..84 |
 
@@ -31,41 +31,40 @@ use meridian_types::{
 };
 use xxhash_rust::xxh3::Xxh3;
 
-/// The length of a frame's header.
 pub const FRAME_HEADER_BYTES: usize = 88;
-/// The longest payload: a batch at its limit, with room for what else becomes a frame.
+/// Maximum payload size: the batch size limit plus headroom for other frame kinds.
 pub const FRAME_PAYLOAD_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The version that this build writes, and the only one that it reads.
+/// The only frame version that this build reads and writes.
 pub const FRAME_VERSION: u8 = 1;
 
-/// What the chain and the header CRC cover.
+/// Length of the header prefix that the chain hash covers.
 const CHAINED: usize = 64;
 const CRC_AT: usize = FRAME_HEADER_BYTES - 4;
 
-/// What a frame's payload is.
+/// The type of a frame's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum FrameKind {
     /// A batch of events, as it was published.
     Events = 1,
-    /// A leadership begins. Empty.
+    /// Marks the start of a leader epoch. Has no payload.
     EpochStart = 2,
-    /// What consumer groups keep: [`KeptRow`](crate::KeptRow)s.
+    /// Consumer group state, encoded as [`StateRow`](crate::StateRow)s.
     CursorCommit = 3,
     /// A queue's acknowledgements.
     Acks = 4,
-    /// What tenants have used.
+    /// Tenant usage records.
     Usage = 5,
-    /// Moves an idle shard's hlc on.
+    /// Advances the HLC of an idle shard.
     Tick = 6,
-    /// The set of origins of the global order changes.
+    /// A change to the set of origins in the global order.
     Members = 7,
-    /// Stands for frames that were dropped: see [`crate::checkpoint`].
+    /// Replaces a range of dropped frames; see [`crate::checkpoint`].
     Checkpoint = 8,
 }
 
 impl FrameKind {
-    /// Every kind, in the order of their numbers.
+    /// All kinds, in numeric order.
     pub const ALL: [Self; 8] = [
         Self::Events,
         Self::EpochStart,
@@ -91,28 +90,28 @@ impl TryFrom<u8> for FrameKind {
 pub struct Chain(pub [u8; 16]);
 
 impl Chain {
-    /// Before the first frame.
+    /// The chain value before the first frame.
     pub const GENESIS: Self = Self([0; 16]);
 }
 
-/// Why bytes are not a frame.
+/// An error from decoding a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The bytes end inside the frame.
+    /// The input ends in the middle of the frame.
     #[error("the frame is truncated: {have} of {need} bytes")]
     Short {
-        /// Bytes at hand.
+        /// Bytes available.
         have: usize,
         /// Bytes needed.
         need: usize,
     },
-    /// More bytes than the frame has.
+    /// The input has extra bytes after the frame.
     #[error("{0} bytes follow the frame")]
     Trailing(usize),
-    /// The header's CRC does not fit: the bytes are damaged, or no frame begins here.
+    /// Header CRC mismatch: the bytes are corrupt, or no frame starts here.
     #[error("the frame's header fails its CRC")]
     HeaderCrc,
-    /// The payload's CRC does not fit: the bytes are damaged.
+    /// Payload CRC mismatch: the bytes are corrupt.
     #[error("the frame's payload fails its CRC")]
     PayloadCrc,
     /// Written by a newer version of Meridian.
@@ -121,7 +120,7 @@ pub enum FrameError {
     /// Written by a newer version of Meridian.
     #[error("frame kind {0} is not supported by this release: upgrade the node")]
     Kind(u8),
-    /// The payload is longer than any frame's may be.
+    /// The payload length exceeds [`FRAME_PAYLOAD_BYTES_MAX`].
     #[error("a payload of {0} bytes exceeds the limit of {max}", max = FRAME_PAYLOAD_BYTES_MAX)]
     TooLong(u32),
     /// A reserved field is not zero: written by a newer version of Meridian.
@@ -129,46 +128,42 @@ pub enum FrameError {
     Reserved,
 }
 
-/// A frame's header. See the module for the bytes.
+/// A decoded frame header. The module documentation gives the layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// What the payload is.
     pub kind: FrameKind,
-    /// Who appends to this log.
+    /// The origin that appends to this log.
     pub origin: Origin,
-    /// Which of the origin's shards.
+    /// Shard number within the origin.
     pub shard: ShardNo,
     /// The position in the shard's log.
     pub seq: Seq,
-    /// The leadership that appended it.
+    /// Epoch of the leader that appended the frame.
     pub log_epoch: LogEpoch,
-    /// When, rising within the shard.
+    /// Append time; increases within the shard.
     pub hlc: Hlc,
-    /// Whose stream it is; 0 for frames of no stream.
+    /// Tenant that owns the stream; 0 if the frame belongs to no stream.
     pub tenant: TenantId,
-    /// The stream; 0 for frames of no stream.
+    /// 0 if the frame belongs to no stream.
     pub stream: StreamId,
-    /// The stream's partition.
     pub partition: Partition,
     /// The offset of the first event.
     pub base_offset: Offset,
-    /// How many events; 0 for other kinds than events.
+    /// Number of events; 0 unless the kind is `Events`.
     pub events: u32,
-    /// The payload's length in bytes.
     pub payload_len: u32,
     /// The payload's crc32c.
     pub payload_crc: u32,
-    /// The log's chain through this frame.
+    /// Chain hash of the log up to and including this frame.
     pub chain: Chain,
 }
 
 impl FrameHeader {
-    /// The shard whose log this is of.
     pub fn shard_id(&self) -> ShardId {
         ShardId { origin: self.origin, no: self.shard }
     }
 
-    /// The lane that an Events frame belongs to.
+    /// Returns the lane of an `Events` frame.
     pub fn lane(&self) -> Lane {
         Lane { stream: self.stream, partition: self.partition, origin: self.origin }
     }
@@ -178,7 +173,7 @@ impl FrameHeader {
         Offset(self.base_offset.0.saturating_add(u64::from(self.events)))
     }
 
-    /// The last frame that it stands for: itself, or of a checkpoint the last that was dropped.
+    /// Returns the last seq that this frame covers: its own or, for a checkpoint, that of the last dropped frame.
     pub fn last_seq(&self) -> Seq {
         if self.kind == FrameKind::Checkpoint { Seq(self.base_offset.0) } else { self.seq }
     }
@@ -188,7 +183,6 @@ impl FrameHeader {
         FRAME_HEADER_BYTES + self.payload_len as usize
     }
 
-    /// The header's bytes.
     pub fn encode(&self) -> [u8; FRAME_HEADER_BYTES] {
         let mut out = [0u8; FRAME_HEADER_BYTES];
         out[..CHAINED].copy_from_slice(&self.chained());
@@ -198,10 +192,10 @@ impl FrameHeader {
         out
     }
 
-    /// Reads a header from the start of `bytes`; what follows it is not looked at.
+    /// Decodes a header from the start of `bytes`, ignoring the rest.
     ///
     /// # Errors
-    /// Cut off, damaged, or of a newer version.
+    /// Fails if the header is truncated, corrupt or from a newer version.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
         let Some(b) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
             return Err(FrameError::Short { have: bytes.len(), need: FRAME_HEADER_BYTES });
@@ -240,8 +234,8 @@ impl FrameHeader {
         })
     }
 
-    /// Whether this header's chain follows from the one of the frame before it. A checkpoint's tells nothing of that: it has the chain of the
-    /// last frame that it stands for.
+    /// Returns whether this header continues the chain `prev`. Always true for a checkpoint, which carries the chain of
+    /// the last frame it replaces and so cannot be checked.
     pub fn follows(&self, prev: Chain) -> bool {
         self.kind == FrameKind::Checkpoint || self.chain_after(prev) == self.chain
     }
@@ -253,7 +247,7 @@ impl FrameHeader {
         Chain(hash.digest128().to_le_bytes())
     }
 
-    /// Bytes 0..64: all of the header but the chain and what comes after it.
+    /// Encodes header bytes 0..64, which the chain hash covers.
     fn chained(&self) -> [u8; CHAINED] {
         let mut out = [0u8; CHAINED];
         out[0] = self.kind as u8;
@@ -277,18 +271,16 @@ impl FrameHeader {
 /// A header and its payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// The header.
     pub header: FrameHeader,
-    /// The payload.
     pub payload: Bytes,
 }
 
 impl Frame {
-    /// Makes the frame that follows one whose chain is `prev`. `payload_len`, `payload_crc` and `chain` of `fields` are
-    /// ignored and computed.
+    /// Builds the frame that continues the chain `prev`. The `payload_len`, `payload_crc` and `chain` in `fields` are
+    /// recomputed.
     ///
     /// # Panics
-    /// If the payload is over [`FRAME_PAYLOAD_BYTES_MAX`]: the gateway refuses such batches long before.
+    /// If the payload exceeds [`FRAME_PAYLOAD_BYTES_MAX`]. The gateway rejects such batches earlier.
     pub fn build(fields: FrameHeader, prev: Chain, payload: Bytes) -> Self {
         assert!(payload.len() <= FRAME_PAYLOAD_BYTES_MAX, "a payload of {} bytes", payload.len());
         let mut header = fields;
@@ -298,10 +290,10 @@ impl Frame {
         Self { header, payload }
     }
 
-    /// Reads exactly one frame and checks both CRCs. The payload is a slice of `bytes`, not a copy.
+    /// Parses exactly one frame and checks both CRCs. The payload is a zero-copy slice of `bytes`.
     ///
     /// # Errors
-    /// Cut off, too long, damaged, or of a newer version.
+    /// Fails if the input is truncated, too long, corrupt or from a newer version.
     pub fn parse(bytes: Bytes) -> Result<Self, FrameError> {
         let header = FrameHeader::decode(&bytes)?;
         let (have, need) = (bytes.len(), header.frame_len());
@@ -318,7 +310,7 @@ impl Frame {
         Ok(Self { header, payload })
     }
 
-    /// Whether this frame follows one whose chain is `prev`.
+    /// Returns whether this frame continues the chain `prev`.
     pub fn follows(&self, prev: Chain) -> bool {
         self.header.follows(prev)
     }
@@ -334,7 +326,7 @@ impl Frame {
         out.extend_from_slice(&self.payload);
     }
 
-    /// Header and payload as one piece.
+    /// Encodes the header and payload into one buffer.
     pub fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.encoded_len());
         out.extend_from_slice(&self.header.encode());
@@ -343,7 +335,7 @@ impl Frame {
     }
 }
 
-// Callers pass arrays and constant positions inside them.
+// Callers pass constant in-range offsets, so the slicing cannot panic.
 fn u32_at(bytes: &[u8; FRAME_HEADER_BYTES], at: usize) -> u32 {
     let mut out = [0u8; 4];
     out.copy_from_slice(&bytes[at..at + 4]);

@@ -1,13 +1,12 @@
-//! Whose a folder is: the cluster, the node, the disk, and how often it was started.
+//! Stores the identity of a data directory (cluster, node and disk) and its boot counter.
 //!
-//! In: what the configuration says. Out: an identity that is durable, or a refusal that has written nothing. Must never
-//! take a folder for another node's, nor one that a newer version wrote.
+//! A directory that belongs to another node, or was written by a newer version, is rejected without any write.
 //!
-//! `volume.meta`, written once, and `volume.boot`, the boot counter: each is the same block twice, so that one flipped bit
-//! does not cost the volume its secret, nor the node its start. A block, little endian, [`BLOCK`] bytes, zeros between the
-//! fields and the CRC:
+//! `volume.meta` is written once; `volume.boot` holds the boot counter. Each file contains the same block twice, so a
+//! single bit flip neither loses the volume's secret nor prevents a start. A block is [`BLOCK`] bytes, little endian,
+//! with zeros between the fields and the CRC:
 //!
-//! | at | bytes | volume.meta | volume.boot |
+//! | offset | bytes | volume.meta | volume.boot |
 //! | --- | --- | --- | --- |
 //! | 0 | 8 | `MRDNMETA` | `MRDNBOOT` |
 //! | 8 | 4 | on-disk format version | the same |
@@ -32,7 +31,7 @@ use crate::volume::make_room_to_start;
 /// The on-disk format that this build writes, and the newest that it reads.
 pub const DISK_FORMAT: u32 = 1;
 
-/// Says that a volume was made in the folder; [`crate::Volume`] writes it.
+/// Marker file that [`crate::Volume`] writes once it has created a volume in the directory.
 pub(crate) const VOLUME_MADE: &str = "volume.made";
 
 const META: &str = "volume.meta";
@@ -40,10 +39,10 @@ const BOOT: &str = "volume.boot";
 const META_MAGIC: &[u8; 8] = b"MRDNMETA";
 const BOOT_MAGIC: &[u8; 8] = b"MRDNBOOT";
 const CRC_AT: usize = BLOCK - 4;
-/// How the names of a formatted folder's files begin, also of those that are made ahead or set aside.
+/// Name prefixes of the files in a formatted directory, including preallocated and reserve files.
 const KINDS: [&str; 3] = ["volume", "stock-", "reserve-"];
 
-/// What seeds the CRCs of a volume's rounds, so that no payload can pass for a round.
+/// Random seed for a volume's round CRCs, so that a payload cannot be mistaken for a round.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Secret(pub(crate) [u8; 16]);
 
@@ -53,47 +52,44 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Whose a folder is.
+/// Identifies the cluster, node and disk that a data directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskIdentity {
-    /// The cluster.
     pub cluster: ClusterUuid,
-    /// The node.
     pub node: NodeId,
-    /// The disk: new with every format.
+    /// Regenerated each time the directory is formatted.
     pub disk: DiskUuid,
-    /// The volume's secret.
     pub secret: Secret,
 }
 
-/// Why a folder is refused.
+/// An error from formatting a data directory or loading its identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// No identity there.
+    /// The directory has no identity file.
     #[error(
         "the data directory is not formatted. If this node is new, run `meridian format`. If the node \
          lost its disk, it must rejoin as a new node: give it a new id"
     )]
     Absent,
-    /// Something is there already.
+    /// The directory already contains a node's file.
     #[error("the data directory is not empty (it contains {0}): use an empty directory for a new node")]
     NotEmpty(String),
-    /// Another node's folder.
+    /// The directory belongs to another node.
     #[error("the data directory belongs to node {found}, not to node {wanted}: check node.data and node.id")]
     OtherNode {
-        /// As configured.
+        /// The configured node.
         wanted: NodeId,
-        /// As in the folder.
+        /// The node recorded in the directory.
         found: NodeId,
     },
-    /// Another cluster's folder.
+    /// The directory belongs to another cluster.
     #[error(
         "the data directory belongs to cluster {found}, not to cluster {wanted}: check node.data and cluster.uuid"
     )]
     OtherCluster {
-        /// As configured.
+        /// The configured cluster.
         wanted: ClusterUuid,
-        /// As in the folder.
+        /// The cluster recorded in the directory.
         found: ClusterUuid,
     },
     /// Written by a newer version of Meridian.
@@ -102,29 +98,28 @@ pub enum IdentityError {
          upgrade the node; nothing was written"
     )]
     Newer(u32),
-    /// Damaged beyond use.
+    /// Both copies of the block in the named file are corrupt.
     #[error("{} is damaged: {}", .0, what_to_do_without(.0))]
     Damaged(&'static str),
-    /// Gone, while other files of the node are there.
+    /// The named file is missing although other files of the node exist.
     #[error("{} is missing: {}", .0, what_to_do_without(.0))]
     Missing(&'static str),
-    /// The disk fails.
+    /// A disk operation failed.
     #[error("cannot {action} {name}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// On which file.
+        /// The file name.
         name: &'static str,
-        /// The disk's answer.
         source: io::Error,
     },
 }
 
 impl DiskIdentity {
-    /// Makes a new disk's identity in an empty folder, durably.
+    /// Durably creates a new identity in an empty directory.
     ///
     /// # Errors
-    /// The folder has files of a volume already, or the disk fails.
+    /// Fails if the directory already has volume files, or on an I/O error.
     pub fn format(disk: &dyn Disk, cluster: ClusterUuid, node: NodeId) -> Result<Self, IdentityError> {
         if let Some(name) = file_of_node(disk)? {
             return Err(IdentityError::NotEmpty(name));
@@ -140,10 +135,10 @@ impl DiskIdentity {
         Ok(made)
     }
 
-    /// As [`DiskIdentity::format`], with everything given: for simulations, which must repeat.
+    /// Like [`DiskIdentity::format`], but with a given UUID and secret, for deterministic simulations.
     ///
     /// # Errors
-    /// The disk fails.
+    /// Fails on an I/O error.
     pub fn format_as(
         disk: &dyn Disk,
         cluster: ClusterUuid,
@@ -156,18 +151,18 @@ impl DiskIdentity {
         Ok(made)
     }
 
-    /// Reads the identity and checks that it is the one asked for.
+    /// Reads the identity and checks that it matches `cluster` and `node`. Writes nothing.
     ///
     /// # Errors
-    /// Absent, missing, another's, newer, damaged, or the disk fails. Nothing is written.
+    /// Fails if the identity is absent, mismatched, corrupt or too new, or on an I/O error.
     pub fn load(disk: &dyn Disk, cluster: ClusterUuid, node: NodeId) -> Result<Self, IdentityError> {
         Self::read(disk)?.of(cluster, node)
     }
 
-    /// Itself, if it is that node's.
+    /// Returns `self` if it matches `cluster` and `node`.
     ///
     /// # Errors
-    /// Another node's, or another cluster's.
+    /// Fails if the identity belongs to another node or cluster.
     pub fn of(self, cluster: ClusterUuid, node: NodeId) -> Result<Self, IdentityError> {
         if self.cluster != cluster {
             return Err(IdentityError::OtherCluster { wanted: cluster, found: self.cluster });
@@ -178,10 +173,10 @@ impl DiskIdentity {
         Ok(self)
     }
 
-    /// Reads the identity, whosever it is.
+    /// Reads the identity without checking its owner.
     ///
     /// # Errors
-    /// As [`DiskIdentity::load`], but for another's.
+    /// Same as [`DiskIdentity::load`], except for owner mismatches.
     pub fn read(disk: &dyn Disk) -> Result<Self, IdentityError> {
         match read_file(disk, META)? {
             Some(bytes) => Self::parse(&bytes),
@@ -190,10 +185,10 @@ impl DiskIdentity {
         }
     }
 
-    /// Reads the identity of a folder that a running process may have: nothing is locked, and nothing is written.
+    /// Reads the identity without locking or writing, so the directory may be in use by a running node.
     ///
     /// # Errors
-    /// As [`DiskIdentity::read`].
+    /// Same as [`DiskIdentity::read`].
     pub fn peek(folder: &Path) -> Result<Self, IdentityError> {
         match ReadOnlyDisk::open(folder) {
             Ok(disk) => Self::read(&disk),
@@ -212,11 +207,11 @@ impl DiskIdentity {
         })
     }
 
-    /// How often the process has started on this disk. Nothing is written.
+    /// Returns the number of process starts on this disk. Writes nothing.
     ///
     /// # Errors
-    /// Newer, damaged, missing, or the disk fails. It may only be missing from a volume that was never in use: to count from one
-    /// again would give a boot, and what is numbered by it, twice.
+    /// Fails if the counter is too new, corrupt or missing, or on an I/O error. A missing counter is accepted only if
+    /// the volume was never used, because restarting from one would reuse boot numbers and the ids derived from them.
     pub fn last_boot(disk: &dyn Disk) -> Result<Boot, IdentityError> {
         match read_file(disk, BOOT)? {
             None if disk
@@ -232,10 +227,10 @@ impl DiskIdentity {
         }
     }
 
-    /// Counts a start of the process on this disk, durably, before it does anything else.
+    /// Durably increments the boot counter. A starting process calls this first.
     ///
     /// # Errors
-    /// As [`DiskIdentity::last_boot`].
+    /// Same as [`DiskIdentity::last_boot`].
     pub fn next_boot(disk: &dyn Disk) -> Result<Boot, IdentityError> {
         let last = Self::last_boot(disk)?;
         make_room_to_start(disk).map_err(io("free space for", BOOT))?;
@@ -262,7 +257,7 @@ impl DiskIdentity {
     }
 }
 
-/// What is lost with a file of the identity, and what is left to do.
+/// Returns operator advice for a missing or corrupt identity file.
 fn what_to_do_without(name: &str) -> &'static str {
     match name {
         BOOT => {
@@ -276,7 +271,8 @@ fn what_to_do_without(name: &str) -> &'static str {
     }
 }
 
-/// A file that shows that the folder was a node's. What a format that was cut short leaves does not: it never answered.
+/// Finds a file that shows the directory belonged to a node. Leftovers of an interrupted format do not count, since
+/// that format never succeeded.
 fn file_of_node(disk: &dyn Disk) -> Result<Option<String>, IdentityError> {
     let names = disk.list().map_err(io("list", "the directory"))?;
     let is_of_node =
@@ -296,7 +292,7 @@ fn seal(block: &mut [u8; BLOCK]) {
     block[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The first of a file's blocks that is whole.
+/// Returns the first intact copy of the block in `bytes`.
 fn either<'a>(
     bytes: &'a [u8],
     magic: &[u8; 8],
@@ -308,7 +304,7 @@ fn either<'a>(
         .ok_or(IdentityError::Damaged(name))?
 }
 
-/// The block if its CRC fits, `None` if it is damaged.
+/// Returns the block if its CRC matches, or `None` if it is corrupt.
 fn checked<'a>(block: &'a [u8], magic: &[u8; 8]) -> Result<Option<&'a [u8; BLOCK]>, IdentityError> {
     let Some(block) = block.first_chunk::<BLOCK>() else { return Ok(None) };
     if block[..8] != *magic || crc32c::crc32c(&block[..CRC_AT]) != u32::from_le_bytes(take(block, CRC_AT)) {
@@ -338,7 +334,7 @@ fn read_file(disk: &dyn Disk, name: &'static str) -> Result<Option<Vec<u8>>, Ide
     Ok(Some(bytes))
 }
 
-/// Writes under another name, syncs, renames, syncs the folder: after a crash there is the old file or the new one.
+/// Replaces a file atomically: writes a temporary file, syncs it, renames it and syncs the directory.
 fn replace_file(disk: &dyn Disk, name: &'static str, part: &str, bytes: &[u8]) -> Result<(), IdentityError> {
     let file = disk.create(part).map_err(io("create", name))?;
     file.write_at(bytes, 0).map_err(io("write", name))?;
@@ -377,7 +373,7 @@ mod tests {
         ));
     }
 
-    /// Whatever else of a node is there: its folder is neither taken for a new one, nor formatted.
+    /// A directory with any other file of a node is neither treated as new nor formatted.
     #[test]
     fn a_folder_that_has_lost_its_identity_is_not_empty() {
         for left in ["volume.made", "volume.boot", "volume-0000000000000007.rounds", "stock-1", "reserve-0"] {
@@ -456,7 +452,7 @@ mod tests {
         }
     }
 
-    /// The page cache has what a sync that failed left out, and takes it for written: nothing is answered from that.
+    /// After a failed sync the page cache treats the data as written; no result may depend on that data.
     #[test]
     fn a_sync_that_failed_leaves_nothing_that_counts() {
         for seed in 0..20 {

@@ -1,52 +1,55 @@
-//! What frames of kind [`CursorCommit`](crate::FrameKind::CursorCommit) hold: rows that stand until a later frame of the shard writes the same key
-//! again, as the positions of consumer groups. So each copy of the log comes to the same rows, and a frame none of whose rows stands is dead.
+//! Encodes the key-value rows in [`CursorCommit`](crate::FrameKind::CursorCommit) frames, such as consumer group
+//! positions.
 //!
-//! The payload, little endian: version u8 ‖ count u16 ‖ count × (key length u16 ‖ key ‖ value length u32 ‖ value). A value of no bytes says that the
-//! row is gone; it stands all the same, or an older frame would bring the row back when the index is made anew. So that such rows do not gather
-//! for ever, a row may have all [forgotten](KeptRow::forget) that are older than a frame.
+//! A row is live until a later frame of the shard writes the same key, so all replicas derive the same rows. A frame
+//! without live rows is dead.
+//!
+//! The payload is little endian: version u8 ‖ count u16 ‖ count × (key length u16 ‖ key ‖ value length u32 ‖ value). An
+//! empty value is a tombstone. Tombstones stay live, or an older frame would restore the row when the index is rebuilt.
+//! A [purge marker](StateRow::purge_marker) removes all rows up to a frame, so that tombstones do not accumulate.
 
 use bytes::{Buf, BufMut, Bytes};
 use meridian_types::Seq;
 
 const VERSION: u8 = 1;
-/// The most rows in a frame.
+/// Maximum number of rows in a frame.
 pub const KEPT_ROWS_MAX: usize = u16::MAX as usize;
-/// The longest key, in bytes.
 pub const KEPT_KEY_BYTES_MAX: usize = 1024;
-/// The key of the row that has others forgotten. No other begins with this byte.
+/// Key of the purge marker. No other key starts with this byte.
 const FORGETS: &[u8] = &[u8::MAX];
 
-/// A row.
+/// A key-value pair of replicated state, stored in a shard's log.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeptRow {
-    /// Whose it is; within the shard.
+    /// The key, unique within the shard.
     pub key: Bytes,
-    /// What it says; nothing: it is gone.
+    /// The value; empty for a tombstone.
     pub value: Bytes,
 }
 
 impl KeptRow {
-    /// Has all rows forgotten that no frame behind `through` has written. Before that, what is to stay is written again. It stands itself, so a
-    /// copy that goes on behind dropped frames, and lacks the one that said that a row is gone, comes to the same rows. `through` never falls.
+    /// Returns a marker that purges all rows last written at or before `through`, which must never decrease. Rewrite
+    /// the rows to retain first.
+    ///
+    /// The marker itself stays live, so a replica that skipped a dropped tombstone still derives the same rows.
     pub fn forget(through: Seq) -> Self {
         Self { key: Bytes::from_static(FORGETS), value: Bytes::copy_from_slice(&through.0.to_le_bytes()) }
     }
 
-    /// Up to which frame it has rows forgotten; none: it is a row like others.
+    /// Returns the seq up to which this marker purges rows, or `None` for an ordinary row.
     pub fn forgets(&self) -> Option<Seq> {
         let through = <[u8; 8]>::try_from(&self.value[..]).ok().filter(|_| self.key[..] == *FORGETS);
         through.map(|through| Seq(u64::from_le_bytes(through)))
     }
 
-    /// How many bytes of a payload it takes.
     pub fn encoded_len(&self) -> usize {
         6 + self.key.len() + self.value.len()
     }
 
-    /// The payload that says these.
+    /// Encodes `rows` as a frame payload.
     ///
     /// # Panics
-    /// There are more than [`KEPT_ROWS_MAX`], or a key is longer than [`KEPT_KEY_BYTES_MAX`].
+    /// If there are more than [`MAX_STATE_ROWS`] rows, or a key exceeds [`MAX_STATE_KEY_BYTES`].
     pub fn payload(rows: &[Self]) -> Bytes {
         assert!(rows.len() <= KEPT_ROWS_MAX, "{} rows in a frame", rows.len());
         let mut out = Vec::with_capacity(3 + rows.iter().map(Self::encoded_len).sum::<usize>());
@@ -62,7 +65,7 @@ impl KeptRow {
         out.into()
     }
 
-    /// The inverse of [`payload`](Self::payload), without a copy. None: it is not what this version writes.
+    /// Decodes a frame payload without copying. `None` if it is malformed or has another version.
     pub fn read(payload: &Bytes) -> Option<Vec<Self>> {
         let mut rest = payload.clone();
         if rest.try_get_u8().ok()? != VERSION {
@@ -91,7 +94,7 @@ mod tests {
         KeptRow { key: Bytes::from_static(key), value: Bytes::from_static(value) }
     }
 
-    /// What is in logs already.
+    /// Pins the payload encoding used in existing logs.
     #[test]
     fn golden_payload() {
         let payload = KeptRow::payload(&[row(b"a", b"xy"), row(b"", b"")]);

@@ -1,8 +1,9 @@
-//! The volume, which is the truth, and the index, which is derived from it (docs/internals/storage.md).
+//! Implements a node's storage: the volume, which is the source of truth, and the index, which is derived from it
+//! (docs/internals/storage.md).
 //!
-//! In: entries (frames and volume records) that shards want to append, and places to read. Out: acknowledgements once
-//! a round is synced, frames whose CRCs were checked, and after a crash what stands. Must never know a protocol, read a
-//! clock to decide anything, or change a byte that it has acknowledged.
+//! The volume appends entries (frames and volume records), acknowledges them once their round is synced, checks CRCs on
+//! reads, and recovers after a crash. This crate knows no protocol, bases no decision on a clock, and never changes an
+//! acknowledged byte.
 
 mod aligned;
 pub mod checkpoint;

@@ -1,13 +1,13 @@
-//! Where a frame lies in a volume.
+//! Defines the location of a frame in a volume.
 
-/// Where a frame lies: in which file, from which byte, how long.
+/// The file, byte offset and length of a stored frame.
 ///
-/// A place is handed out only once the round that holds it is synced, so an index never points past its volume.
+/// A location is handed out only after its round is synced, so an index never points past the end of its volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
-    /// The volume file's number. Never reused, also when the file's bytes are.
+    /// The volume file's number. Numbers are never reused, even when the file is recycled.
     pub file: u64,
-    /// The position of the frame's header in that file, in bytes.
+    /// Byte offset of the frame's header in the file.
     pub at: u64,
     /// The length of header and payload, in bytes.
     pub len: u32,

@@ -1,12 +1,12 @@
-//! What gives way to what somebody waits for.
+//! Lowers the scheduling priority of background threads.
 
 use rustix::process::setpriority_process;
 
-/// The nice value: to a tenth of a core where everybody wants one.
+/// Nice value that gives a thread about a tenth of a contended core.
 pub(crate) const NICE: i32 = 10;
 
-/// Lets the calling thread go behind all others for as long as it lives. Where this fails they share the cores evenly.
+/// Permanently lowers the calling thread's priority. On failure the thread keeps normal priority.
 pub fn lower_priority() {
-    // Threads have priorities of their own on Linux.
+    // On Linux, priorities are per thread.
     let _ = setpriority_process(None, NICE);
 }

@@ -1,44 +1,41 @@
-//! What is remembered of an idempotent producer in a lane, so that a retry is known to be one.
-//!
-//! In: its batches. Out: the last few of its highest epoch, in the order of the log.
+//! Tracks an idempotent producer's most recent batches in a lane, to detect retries.
 
 use meridian_types::{Hlc, Offset, ProducerEpoch, Seq};
 
-/// How many batches of a producer are remembered, as in Kafka: a client has at most five in flight.
+/// Number of batches retained per producer. As in Kafka, a client has at most five in flight.
 pub const PRODUCER_BATCHES: usize = 5;
 
-/// One of the last batches of a producer, to answer a retry of it.
+/// A producer's recent batch, retained to answer a retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RememberedBatch {
-    /// The sequence of its first event.
+    /// Sequence number of the first event.
     pub first_sequence: i32,
-    /// The sequence of its last event.
+    /// Sequence number of the last event.
     pub last_sequence: i32,
-    /// The offset that its first event got.
+    /// Offset assigned to the first event.
     pub base_offset: Offset,
-    /// Its frame.
+    /// Seq of the batch's frame.
     pub seq: Seq,
-    /// Its frame's hlc.
+    /// HLC of the batch's frame.
     pub hlc: Hlc,
 }
 
-/// What is known of a producer in a lane.
+/// The deduplication state of a producer in a lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProducerState {
-    /// The highest epoch it wrote in.
+    /// The highest epoch in which the producer has written.
     pub epoch: ProducerEpoch,
-    /// Its last batches in that epoch, at most [`PRODUCER_BATCHES`], newest last.
+    /// The latest batches in that epoch, oldest first; at most [`MAX_RECENT_BATCHES`].
     pub batches: Vec<RememberedBatch>,
 }
 
 impl ProducerState {
-    /// Of a producer without a past.
     pub(crate) const fn new(epoch: ProducerEpoch) -> Self {
         Self { epoch, batches: Vec::new() }
     }
 
-    /// Adds a batch, mostly the next one; but a checkpoint may tell of frames that a copy has had itself, and later ones may be known before. A
-    /// higher epoch begins anew. A lower one changes nothing: the leader refuses it.
+    /// Inserts a batch in seq order. A checkpoint may supply duplicate or out-of-order batches. A higher epoch resets
+    /// the state; a lower one is ignored, since the leader rejects it.
     pub(crate) fn add(&mut self, epoch: ProducerEpoch, batch: RememberedBatch) {
         if epoch > self.epoch {
             *self = Self::new(epoch);
@@ -54,7 +51,7 @@ impl ProducerState {
         }
     }
 
-    /// The frame of its last batch.
+    /// Returns the frame seq of the latest batch.
     pub(crate) fn last_seq(&self) -> Option<Seq> {
         self.batches.last().map(|batch| batch.seq)
     }

@@ -1,95 +1,95 @@
-//! Volume records: what a volume knows for itself, in rounds beside frames, never replicated.
+//! Encodes volume records: node-local metadata stored in rounds next to frames.
 //!
-//! In: promises, truncations, frames out of order, doubts and applied marks. Out: [`RECORD_BYTES`] bytes each, with a CRC of their own. Must never
-//! be in a shard's log.
+//! Records are never replicated and never part of a shard's log. Each is [`RECORD_BYTES`] bytes, little endian, with
+//! its own CRC:
 //!
-//! A record, little endian:
+//! | offset | bytes | field |
+//! | --- | --- | --- |
+//! | 0 | 1 | kind |
+//! | 1 | 1 | version: 1 |
+//! | 2 | 2 | shard number |
+//! | 4 | 4 | origin |
+//! | 8 | 8 | first value (see below) |
+//! | 16 | 8 | boot for a Promise, otherwise zero |
+//! | 24 | 4 | reserved: zero |
+//! | 28 | 4 | crc32c of bytes 0..28 |
 //!
-//! | at | bytes | Promise (0x81) | Truncation (0x82) | Moved (0x83) | Doubt (0x85) | Applied (0x86) |
-//! | --- | --- | --- | --- | --- | --- | --- |
-//! | 0 | 1 | kind | kind | kind | kind | kind |
-//! | 1 | 1 | version: 1 | version: 1 | version: 1 | version: 1 | version: 1 |
-//! | 2 | 2 | shard number | shard number | shard number | shard number | shard number |
-//! | 4 | 4 | origin | origin | origin | origin | origin |
-//! | 8 | 8 | leadership epoch | first seq that is dropped | seq | first seq in doubt; zero: the doubt is over | seq |
-//! | 16 | 8 | boot | zero | zero | zero | zero |
-//! | 24 | 4 | reserved: zero | reserved: zero | reserved: zero | reserved: zero | reserved: zero |
-//! | 28 | 4 | crc32c of bytes 0..28 | the same | the same | the same | the same |
+//! | kind | first value |
+//! | --- | --- |
+//! | Promise (0x81) | leader epoch |
+//! | Truncation (0x82) | first dropped seq |
+//! | Moved (0x83) | seq |
+//! | Gap (0x84) | reserved kind |
+//! | Doubt (0x85) | first seq in doubt; zero clears the doubt |
+//! | Applied (0x86) | seq |
 //!
-//! A *Moved* record is followed at once, in the same round, by the frame of that shard and seq, verbatim: it is stored again,
-//! out of the log's order, in the place of one that is damaged. Where a seq is moved more than once, the last one counts.
+//! A *Moved* record is followed directly, in the same round, by a verbatim copy of that frame, which is rewritten out
+//! of log order to replace a damaged one. If a seq is moved more than once, the last copy wins.
 //!
-//! A *Doubt* says that damage may have cost this log frames from that seq on which this node had reported as flushed: until
-//! it is over, no election counts on this log's end. It answers for all damage before it: what recovery reads before a
-//! Doubt makes nothing unsure any more, for the doubt itself does.
+//! A *Doubt* records that damage may have destroyed frames, from that seq on, which this node had reported as flushed.
+//! Until it is cleared, elections do not rely on this log's end. It supersedes all earlier damage, which recovery then
+//! no longer treats as a source of uncertainty.
 //!
-//! *Applied* says that the log's frames up to that seq are committed, and applied here: the index forgets in a crash what it has
-//! not flushed, and of a shard whose incarnation ended nobody can be asked any more what was committed.
-//!
-//! Reserved: 0x84 (Gap).
+//! *Applied* records that frames up to that seq are committed and applied locally. It is needed because the index loses
+//! unflushed state in a crash, and no peer can report the commit point of a shard whose incarnation has ended.
 
 use meridian_types::{Boot, LeaderEpoch, Origin, Seq, ShardId, ShardNo};
 
 use crate::frame::Frame;
 
-/// Kinds from here on are records, below are frames.
+/// Kind bytes from this value up are records; lower ones are frames.
 pub const RECORD_KIND_MIN: u8 = 0x80;
-/// The length of a record.
 pub const RECORD_BYTES: usize = 32;
-/// The version that this build writes, and the only one that it reads.
+/// The only record version that this build reads and writes.
 pub const RECORD_VERSION: u8 = 1;
-/// The kind of a [`Promise`].
+/// Kind byte of a [`Promise`].
 pub const RECORD_PROMISE: u8 = 0x81;
-/// The kind of a truncation.
+/// Kind byte of a truncation.
 pub const RECORD_TRUNCATION: u8 = 0x82;
-/// The kind of what announces a frame that is stored again.
+/// Kind byte of the record that precedes a rewritten frame.
 pub const RECORD_MOVED: u8 = 0x83;
-/// Reserved: a range that a copy lacks, and why.
+/// Reserved kind byte for a range that a replica lacks.
 pub const RECORD_GAP: u8 = 0x84;
-/// The kind of a doubt, and of its end.
+/// Kind byte of a record that sets or clears a doubt.
 pub const RECORD_DOUBT: u8 = 0x85;
-/// The kind of an applied mark.
+/// Kind byte of an applied mark.
 pub const RECORD_APPLIED: u8 = 0x86;
 
-/// What a node has promised to a shard's leadership: nothing in a lower epoch (docs/internals/replication.md).
+/// A node's promise to accept nothing from a lower leader epoch of a shard (see docs/internals/replication.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Promise {
-    /// Of which shard.
     pub shard: ShardId,
-    /// The epoch that it was fenced in.
+    /// The epoch in which the replica was fenced.
     pub epoch: LeaderEpoch,
-    /// The start of the process that promised.
+    /// Boot number of the process that made the promise.
     pub boot: Boot,
 }
 
-/// What can be in a round.
+/// An item written in a round: a frame or a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
     /// A frame, verbatim.
     Frame(Frame),
-    /// A promise; the last one of a shard counts.
+    /// A promise; the latest one for a shard wins.
     Promise(Promise),
     /// Drops the shard's earlier-written frames from `from` on, whatever their epochs.
     Truncation {
-        /// Whose frames.
         shard: ShardId,
         /// The first seq that is dropped.
         from: Seq,
     },
-    /// A frame that was stored before, at a place that is damaged: stored again, verbatim, out of the log's order.
+    /// A stored frame, rewritten verbatim and out of log order because its old location is damaged.
     Moved(Frame),
-    /// From there on the log may lack frames that this node had reported as flushed; none: that is over.
+    /// Records that the log may lack frames which this node reported as flushed, or clears that state.
     Doubt {
-        /// Whose log.
         shard: ShardId,
-        /// The first seq in doubt.
+        /// The first seq in doubt; `None` clears the doubt.
         from: Option<Seq>,
     },
-    /// The log is committed, and applied here, up to there.
+    /// Records that the log is committed and applied locally up to `through`.
     Applied {
-        /// Whose log.
         shard: ShardId,
-        /// Its last frame that is.
+        /// The last applied seq.
         through: Seq,
     },
 }
@@ -106,7 +106,6 @@ impl Entry {
         }
     }
 
-    /// The shard that it is of.
     pub fn shard(&self) -> ShardId {
         match self {
             Self::Frame(frame) | Self::Moved(frame) => frame.header.shard_id(),
@@ -125,55 +124,47 @@ pub enum Record {
     Promise(Promise),
     /// See [`Entry::Truncation`].
     Truncation {
-        /// Whose frames.
         shard: ShardId,
         /// The first seq that is dropped.
         from: Seq,
     },
     /// The frame of this shard and seq follows. See [`Entry::Moved`].
     Moved {
-        /// Whose frame.
         shard: ShardId,
-        /// Which.
         seq: Seq,
     },
     /// See [`Entry::Doubt`].
     Doubt {
-        /// Whose log.
         shard: ShardId,
-        /// The first seq in doubt; none: the doubt is over.
+        /// The first seq in doubt; `None` clears the doubt.
         from: Option<Seq>,
     },
     /// See [`Entry::Applied`].
     Applied {
-        /// Whose log.
         shard: ShardId,
-        /// Its last frame that is applied.
+        /// The last applied seq.
         through: Seq,
     },
 }
 
-/// Why bytes are not a record.
+/// An error from decoding a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// The bytes end inside the record.
+    /// The input ends in the middle of the record.
     #[error("the record is truncated: {0} of {RECORD_BYTES} bytes")]
     Short(usize),
-    /// The bytes are damaged.
+    /// CRC mismatch: the record is corrupt.
     #[error("the record fails its CRC")]
     Crc,
     /// Written by a newer version of Meridian.
     #[error("record kind {kind:#x}, version {version}, is not supported by this release: upgrade the node")]
     Unknown {
-        /// The kind found.
         kind: u8,
-        /// The version found.
         version: u8,
     },
 }
 
 impl Record {
-    /// The record's bytes.
     pub fn encode(&self) -> [u8; RECORD_BYTES] {
         let (kind, shard, first, second) = match *self {
             Self::Promise(p) => (RECORD_PROMISE, p.shard, u64::from(p.epoch.0), p.boot.0),
@@ -194,10 +185,10 @@ impl Record {
         out
     }
 
-    /// Reads a record from the start of `bytes`.
+    /// Decodes a record from the start of `bytes`.
     ///
     /// # Errors
-    /// Cut off, damaged, or of a newer version.
+    /// Fails if the record is truncated, corrupt or from a newer version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let Some(b) = bytes.first_chunk::<RECORD_BYTES>() else {
             return Err(RecordError::Short(bytes.len()));

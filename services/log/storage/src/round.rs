@@ -1,36 +1,33 @@
-//! The round: what the writer writes and syncs at once.
+//! Encodes rounds: the groups of entries that the writer writes and syncs together.
 //!
-//! In: entries, or bytes. Out: one block-aligned buffer, or a header whose CRC has been checked. Must never look for
-//! a frame anywhere but at the end of the entry before it.
-//!
-//! A round starts at a block boundary with [`ROUND_HEADER_BYTES`] bytes, little endian; entries follow verbatim and
+//! A round starts at a block boundary with a little-endian header of [`ROUND_HEADER_BYTES`] bytes. Entries follow
 //! without gaps, then zeros up to the next block boundary. An entry is a frame ([`crate::frame`]), a record
-//! ([`crate::record`]), or a Moved record with its frame, which count as one:
+//! ([`crate::record`]), or a Moved record with its frame. A reader looks for an entry only at the end of the previous
+//! one.
 //!
-//! | at | bytes | field |
+//! | offset | bytes | field |
 //! | --- | --- | --- |
 //! | 0 | 4 | `MRDN` |
 //! | 4 | 2 | version: 1 |
 //! | 6 | 2 | reserved: zero |
 //! | 8 | 8 | generation of the file |
-//! | 16 | 8 | number of the round, contiguous over files, from 1 |
-//! | 24 | 8 | position of the round in its file |
+//! | 16 | 8 | round number, contiguous across files, from 1 |
+//! | 24 | 8 | offset of the round in its file |
 //! | 32 | 4 | length of the entries, without padding |
 //! | 36 | 4 | number of entries |
 //! | 40 | 4 | crc32c of the entries |
 //! | 44 | 16 | reserved: zero |
 //! | 60 | 4 | crc32c of bytes 0..60 |
 //!
-//! Both CRCs start from crc32c(secret ‖ generation): bytes that a client published, or that another generation of the
-//! file left, never pass for a round. The position keeps a copy of a round from passing for one elsewhere.
+//! Both CRCs are seeded with crc32c(secret ‖ generation), so client data and leftovers of another generation cannot be
+//! mistaken for a round. The stored offset makes a copy of a round invalid anywhere else.
 
 use crate::aligned::{AlignedBuf, BLOCK, to_blocks};
 use crate::identity::Secret;
 use crate::record::{Entry, Record};
 
-/// The length of a round's header.
 pub const ROUND_HEADER_BYTES: usize = 64;
-/// The version that this build writes, and the only one that it reads.
+/// The only round version that this build reads and writes.
 pub const ROUND_VERSION: u16 = 1;
 
 /// The smallest unit that a disk writes atomically.
@@ -38,12 +35,12 @@ const SECTOR: usize = 512;
 const MAGIC: &[u8; 4] = b"MRDN";
 const CRC_AT: usize = ROUND_HEADER_BYTES - 4;
 
-/// The start value of a file's CRCs.
+/// The initial value of a file's CRCs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed(u32);
 
 impl Seed {
-    /// For a generation of a volume's file.
+    /// Derives the seed from the volume's secret and the file's generation.
     pub fn new(secret: &Secret, generation: u64) -> Self {
         Self(crc32c::crc32c_append(crc32c::crc32c(&secret.0), &generation.to_le_bytes()))
     }
@@ -54,27 +51,26 @@ impl Seed {
     }
 }
 
-/// A round's header. See the module for the bytes.
+/// A decoded round header. The module documentation gives the layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RoundHeader {
     /// The generation of the file.
     pub generation: u64,
-    /// The round's number.
     pub number: u64,
-    /// Where in the file the round starts.
+    /// Byte offset of the round in its file.
     pub at: u64,
     /// The length of the entries.
     pub body_len: u32,
-    /// How many entries.
+    /// Number of entries.
     pub entries: u32,
     /// The entries' CRC.
     pub body_crc: u32,
 }
 
-/// Why bytes are no round's header.
+/// An error from decoding a round header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RoundError {
-    /// Free space, damage, or another generation's.
+    /// The bytes are free space, corrupt, or from another generation.
     #[error("no round starts here")]
     NotARound,
     /// Written by a newer version of Meridian.
@@ -88,7 +84,6 @@ impl RoundHeader {
         to_blocks(ROUND_HEADER_BYTES as u64 + u64::from(self.body_len))
     }
 
-    /// The header's bytes.
     pub fn encode(&self, seed: Seed) -> [u8; ROUND_HEADER_BYTES] {
         let mut out = [0u8; ROUND_HEADER_BYTES];
         out[..4].copy_from_slice(MAGIC);
@@ -104,20 +99,20 @@ impl RoundHeader {
         out
     }
 
-    /// Reads the header of a round of `generation` that starts at `at`, from the start of `bytes`.
+    /// Decodes the header of a round of `generation` at file position `offset` from the start of `bytes`.
     ///
     /// # Errors
-    /// No such round, or one of a newer version.
+    /// Fails if no such round starts here, or if it is from a newer version.
     pub fn decode(bytes: &[u8], secret: &Secret, generation: u64, at: u64) -> Result<Self, RoundError> {
-        // What an earlier use of the file has left is free space, whichever version wrote it.
+        // Leftovers of another generation are free space, whichever version wrote them.
         let is_of_it = bytes.get(8..16).is_some_and(|bytes| *bytes == generation.to_le_bytes());
         if is_of_it { Self::decode_any(bytes, secret, at) } else { Err(RoundError::NotARound) }
     }
 
-    /// As [`RoundHeader::decode`], of whatever generation.
+    /// Like [`RoundHeader::decode`], but accepts any generation.
     ///
     /// # Errors
-    /// No round, or one of a newer version.
+    /// Fails if no round starts here, or if it is from a newer version.
     pub fn decode_any(bytes: &[u8], secret: &Secret, at: u64) -> Result<Self, RoundError> {
         let Some(b) = bytes.first_chunk::<ROUND_HEADER_BYTES>() else {
             return Err(RoundError::NotARound);
@@ -155,20 +150,20 @@ fn u64_at(bytes: &[u8; ROUND_HEADER_BYTES], at: usize) -> u64 {
     u64::from_le_bytes(out)
 }
 
-/// A round while it is put together, in one buffer that is used again for the next.
+/// Assembles a round in a reusable buffer.
 #[derive(Debug)]
 pub struct RoundBuilder {
     buf: AlignedBuf,
     body_len: usize,
     entries: u32,
-    /// Where the last payload ends. Only records and frame headers follow it.
+    /// End of the last payload. Only records and frame headers follow it.
     payload_end: usize,
-    /// Some whole sector has no payload in it.
+    /// Whether at least one whole sector contains no payload bytes.
     has_bare_sector: bool,
 }
 
 impl RoundBuilder {
-    /// An empty round in a buffer with room for `capacity` bytes of entries; it grows if one needs more.
+    /// Creates an empty round with space for `capacity` bytes of entries. The buffer grows as needed.
     pub fn new(capacity: usize) -> Self {
         let mut builder = Self {
             buf: AlignedBuf::with_capacity(to_blocks((ROUND_HEADER_BYTES + capacity) as u64) as usize),
@@ -181,7 +176,6 @@ impl RoundBuilder {
         builder
     }
 
-    /// Empties it.
     pub fn clear(&mut self) {
         self.buf.clear();
         self.buf.extend(&[0; ROUND_HEADER_BYTES]);
@@ -190,9 +184,9 @@ impl RoundBuilder {
         (self.payload_end, self.has_bare_sector) = (ROUND_HEADER_BYTES, false);
     }
 
-    /// Appends an entry. Its position from the start of the round; of a moved frame, the frame's.
+    /// Appends an entry and returns its offset in the round. For a moved frame, returns the offset of the frame itself.
     pub fn push(&mut self, entry: &Entry) -> u64 {
-        // A seal before this one, of an empty round or of one that met a full disk, has left its padding.
+        // Strip the padding left by an earlier seal of an empty round or of one that hit a full disk.
         self.buf.set_len(ROUND_HEADER_BYTES + self.body_len);
         let record = match entry {
             Entry::Frame(_) => None,
@@ -233,7 +227,7 @@ impl RoundBuilder {
         self.body_len
     }
 
-    /// How many entries so far.
+    /// Returns the number of entries added so far.
     pub fn entries(&self) -> u32 {
         self.entries
     }
@@ -243,8 +237,8 @@ impl RoundBuilder {
         to_blocks((ROUND_HEADER_BYTES + self.body_len) as u64)
     }
 
-    /// Sets header and padding, and returns the bytes to be written: whole blocks, in aligned memory. May be called
-    /// again with another place and number.
+    /// Writes the header and padding, and returns whole blocks in aligned memory. May be called again with another
+    /// offset and number.
     pub fn seal(&mut self, secret: &Secret, generation: u64, number: u64, at: u64) -> &[u8] {
         let end = ROUND_HEADER_BYTES + self.body_len;
         let seed = Seed::new(secret, generation);

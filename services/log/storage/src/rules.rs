@@ -1,16 +1,17 @@
-//! Laws of the volume that it alone can keep, each in one place, so that the simulation can break them one at a time and show that its checkers
-//! notice (`make sim-mutants`).
+//! Volume invariants that the simulation can disable one at a time, to show that its checkers detect the violation
+//! (`make sim-mutants`).
 //!
-//! In: nothing. Out: what the law says. In a build without debug assertions nothing breaks them, and no branch of that is left.
+//! Builds without debug assertions compile these switches out.
 
 use meridian_types::mutant::{self, Mutant};
 
-/// Before a file goes, it is said again where each log ends: frames that were truncated would be back once the record is gone that says so.
+/// Each log's end must be rewritten before a file is released. Otherwise truncated frames would reappear once their
+/// truncation record is gone.
 pub(crate) fn must_restate_ends() -> bool {
     !mutant::is(Mutant::TruncationForgotten)
 }
 
-/// A frame stays as long as a row stands that it wrote: who comes later has the row from nowhere else.
+/// A frame must be retained while any of its rows is live, because a later replica has no other source for the row.
 pub(crate) fn must_stay(has_rows: bool) -> bool {
     has_rows && !mutant::is(Mutant::RowsForgotten)
 }

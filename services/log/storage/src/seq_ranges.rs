@@ -1,13 +1,11 @@
-//! A set of seqs, kept as ranges: what is damaged lies side by side, and may be a whole file.
-//!
-//! In: seqs and ranges, in any order. Out: ranges that neither overlap nor touch, rising.
+//! A set of seqs stored as ranges, since damage is contiguous and can span a whole file.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use meridian_types::Seq;
 
-/// See the module.
+/// A set of seqs, held as sorted ranges that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeqRanges(BTreeMap<Seq, Seq>);
 
@@ -18,7 +16,7 @@ impl SeqRanges {
         if first > last {
             return;
         }
-        // Those that overlap or touch it become part of it.
+        // Merge all overlapping or adjacent ranges into the new one.
         let after = |seq: Seq| Seq(seq.0.saturating_add(1));
         while let Some((&start, &end)) = self.0.range(..=after(last)).next_back()
             && after(end) >= first
@@ -29,7 +27,6 @@ impl SeqRanges {
         self.0.insert(first, last);
     }
 
-    /// Takes a range out.
     pub fn remove(&mut self, range: RangeInclusive<Seq>) {
         let (first, last) = range.into_inner();
         if first > last {
@@ -48,7 +45,6 @@ impl SeqRanges {
         }
     }
 
-    /// Whether it holds a seq.
     pub fn contains(&self, seq: Seq) -> bool {
         self.0.range(..=seq).next_back().is_some_and(|(_, &end)| end >= seq)
     }
@@ -63,17 +59,16 @@ impl SeqRanges {
         if self.contains(from) { Some(from) } else { self.0.range(from..).next().map(|(&start, _)| start) }
     }
 
-    /// Whether it holds nothing.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many seqs it holds.
+    /// Returns the number of seqs in the set.
     pub fn count(&self) -> u64 {
         self.0.iter().map(|(start, end)| end.0 - start.0 + 1).sum()
     }
 
-    /// The ranges, rising.
+    /// Iterates over the ranges in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = RangeInclusive<Seq>> + '_ {
         self.0.iter().map(|(&start, &end)| start..=end)
     }

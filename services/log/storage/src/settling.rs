@@ -1,9 +1,8 @@
-//! Settling: a file of the volume of which much is dead gives back its room. What lives in it is stored again, and of the rest a checkpoint
-//! tells what it came to.
+//! Compacts a mostly dead volume file: live frames are rewritten, and checkpoints replace the dead ones.
 //!
-//! In: what a file holds, how far each log goes, and the index. Out: entries to write, and once these are synced, rows that say so. The file
-//! itself may go only after the index is durable ([`WriterHandle::release`](crate::WriterHandle::release)). Must never touch a file that holds
-//! frames of a log which are not applied durably, or that is damaged.
+//! Compaction yields entries to write and, once they are synced, index updates. The file may be released only after the
+//! index is durable ([`WriterHandle::release`](crate::WriterHandle::release)). A file that is damaged, or holds frames
+//! that are not durably applied, is never compacted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -14,30 +13,30 @@ use crate::record::{Entry, RECORD_BYTES};
 use crate::volume::{ReadError, ScannedEntry, ScannedFile, ScannedRound, VolumeReader};
 use crate::{Dropped, FrameHeader, FrameKind, Place, rules};
 
-/// Frames that are stored again at once, at most.
+/// Maximum number of frames rewritten in one step.
 const FRAMES_AT_ONCE: usize = 1024;
-/// Producers that are looked up at once.
+/// Number of producers read from the index at a time.
 const PRODUCERS_AT_ONCE: usize = 1024;
-/// A checkpoint up to this length is always joined with its neighbours, a longer one only by what is at least such a part of it. So none is
-/// written again and again for little, and there are few of them all the same.
+/// A checkpoint up to this size is always merged with its neighbours; a larger one only if it is at most
+/// `MAX_MERGE_RATIO` times the neighbour's size. This keeps checkpoints few without repeatedly rewriting large ones.
 const SHORT_BYTES: usize = 64 * 1024;
 const WORTH_PART: usize = 8;
 
-/// Why a file is not settled.
+/// An error from compacting a file.
 #[derive(Debug, thiserror::Error)]
 pub enum SettleError {
-    /// What it holds cannot be read: it is left to be repaired.
+    /// A frame cannot be read. The file is left for repair.
     #[error(transparent)]
     Volume(#[from] ReadError),
     /// The index cannot be read or written.
     #[error(transparent)]
     Index(#[from] IndexError),
-    /// A checkpoint is not one.
+    /// A checkpoint frame cannot be decoded.
     #[error("frame {1} of shard {0}: {2}")]
     Checkpoint(ShardId, Seq, &'static str),
 }
 
-/// What is to become of a file's frames.
+/// The plan for compacting one file.
 #[derive(Debug)]
 pub struct Settling {
     file: u64,
@@ -45,19 +44,18 @@ pub struct Settling {
     shards: VecDeque<(ShardId, ShardSettling)>,
 }
 
-/// Of one shard.
+/// One shard's frames to rewrite and ranges to drop.
 #[derive(Debug, Default)]
 struct ShardSettling {
     live: VecDeque<(FrameHeader, Place)>,
     dropped: VecDeque<Dropped>,
 }
 
-/// Entries to be written, of one shard, and what they mean.
+/// One batch of compaction entries for a single shard.
 #[derive(Debug)]
 pub struct Step {
-    /// Whose.
     pub shard: ShardId,
-    /// To be written in this order.
+    /// The entries, in write order.
     pub entries: Vec<Entry>,
     file: u64,
     live: Vec<(FrameHeader, Place)>,
@@ -65,11 +63,13 @@ pub struct Step {
 }
 
 impl Settling {
-    /// Looks at all frames of a file. `ends`: the last frame of each shard's log, as the volume had it after the file was scanned; 0 where all was
-    /// truncated. A shard that is not among them is not known, and keeps the file. None: it cannot be settled now.
+    /// Plans the compaction of a scanned file, or returns `None` if it cannot be compacted now.
+    ///
+    /// `ends` holds each shard's last seq, read after the scan; 0 if the log was fully truncated. A shard missing from
+    /// `ends` has an unknown end and pins the file.
     ///
     /// # Errors
-    /// [`SettleError`].
+    /// See [`CompactionError`].
     pub fn of(
         scanned: &ScannedFile,
         ends: &BTreeMap<ShardId, Seq>,
@@ -78,7 +78,7 @@ impl Settling {
     ) -> Result<Option<Self>, SettleError> {
         let mut found: BTreeMap<ShardId, BTreeMap<Seq, (FrameHeader, Place)>> = BTreeMap::new();
         let mut known = KnownPlaces { index, next: HashMap::new() };
-        // A round whose header is damaged is not among those that are found, and may hold what lives.
+        // The scan misses rounds with a damaged header, and those may hold live frames.
         let Ok(file) = &scanned.header else { return Ok(None) };
         let is_told = |(round, number): (&ScannedRound, u64)| {
             round.is_whole && round.hidden() == 0 && round.header.number == number
@@ -90,13 +90,13 @@ impl Settling {
             let ScannedEntry::Frame { header, place, .. } = entry else { continue };
             let shard = header.shard_id();
             if index.checkpointed(shard).is_none_or(|mark| mark.seq < header.last_seq()) {
-                // What was truncated, and has nothing in its place, is dead for good: what is appended from now on lies in other files.
+                // A truncated frame that was not replaced is permanently dead, since new appends go to other files.
                 if ends.get(&shard).is_some_and(|end| *end < header.seq) {
                     continue;
                 }
                 return Ok(None);
             }
-            // Elsewhere it was stored again, or it was truncated, or dropped.
+            // If the index points elsewhere, the frame was rewritten, truncated or dropped.
             if known.place(shard, header.seq)? == Some(*place) {
                 found.entry(shard).or_default().insert(header.seq, (*header, *place));
             }
@@ -116,7 +116,7 @@ impl Settling {
                         starts.insert(lane, start);
                         header.next_offset() > start
                     }
-                    // One that is damaged stays as it is, until it is repaired.
+                    // A damaged frame is retained until it is repaired.
                     FrameKind::CursorCommit => {
                         let frame = volume.read_expecting(place, shard, header.seq);
                         rules::must_stay(frame.map_or(Ok(true), |frame| index.keeps(&frame))?)
@@ -143,12 +143,12 @@ impl Settling {
         Ok(Some(Self { file: file.number, last_round, shards }))
     }
 
-    /// The last round that was seen in the file: [`WriterHandle::release`](crate::WriterHandle::release) asks for it.
+    /// Returns the last round seen in the file, which [`WriterHandle::release`](crate::WriterHandle::release) requires.
     pub fn last_round(&self) -> u64 {
         self.last_round
     }
 
-    /// How many bytes are to be written in the file's place.
+    /// Returns the number of bytes that the compaction will write.
     pub fn live_bytes(&self) -> u64 {
         let live = self.shards.iter().flat_map(|(_, settling)| &settling.live);
         let dropped = self.shards.iter().flat_map(|(_, settling)| &settling.dropped);
@@ -157,10 +157,10 @@ impl Settling {
         frames.map(|bytes| RECORD_BYTES as u64 + bytes).sum()
     }
 
-    /// What is to be written next, of at most so many bytes but at least one frame. None: that was all.
+    /// Returns the next step, of about `max_bytes` and at least one frame, or `None` when done.
     ///
     /// # Errors
-    /// [`SettleError`].
+    /// See [`CompactionError`].
     pub fn next(&mut self, volume: &VolumeReader, max_bytes: usize) -> Result<Option<Step>, SettleError> {
         while let Some((shard, settling)) = self.shards.front_mut() {
             let shard = *shard;
@@ -191,14 +191,14 @@ impl Settling {
 }
 
 impl ShardSettling {
-    /// Adds what is dropped, in the order of the log.
+    /// Appends a dropped range, in log order, merging it with the previous one if they are adjacent.
     fn drop(&mut self, run: Dropped) {
         if self.dropped.back_mut().is_none_or(|last| !last.join(&run)) {
             self.dropped.push_back(run);
         }
     }
 
-    /// Has the runs tell of the batches in them that may be sent again.
+    /// Records in each dropped range the producer batches that may still be retried.
     fn remember_producers(&mut self, lane: Lane, index: &Index) -> Result<(), IndexError> {
         let mut from = Some(ProducerId(0));
         while let Some(first) = from {
@@ -217,7 +217,8 @@ impl ShardSettling {
         Ok(())
     }
 
-    /// What was dropped before and after each run is said by the same checkpoint, or years of dropped frames would leave one for each file.
+    /// Merges each dropped range with adjacent checkpoints. Otherwise one checkpoint per compacted file would
+    /// accumulate for ever.
     fn meet_neighbours(
         &mut self,
         shard: ShardId,
@@ -227,21 +228,21 @@ impl ShardSettling {
     ) -> Result<(), SettleError> {
         let neighbour = |seq: Seq, of: &Dropped| -> Result<Option<Dropped>, SettleError> {
             let Some((first, last, place)) = index.dropped(shard, seq)? else { return Ok(None) };
-            // A start replays one that the index has forgotten in a crash: what it stands for would be there twice.
+            // Recovery replays a checkpoint that the index lost in a crash, so merging it would duplicate its range.
             if index.checkpointed(shard).is_none_or(|mark| mark.seq < last) {
                 return Ok(None);
             }
             let is_worth = place.len as usize <= SHORT_BYTES.max(WORTH_PART * of.frame_len());
-            // Those in this file are among the runs.
+            // Checkpoints in this file are already among the dropped ranges.
             if place.file == file || !is_worth {
                 return Ok(None);
             }
-            // One that is damaged stays as it is.
+            // Leave a damaged checkpoint as it is.
             let Ok(frame) = volume.read_expecting(place, shard, first) else { return Ok(None) };
             Dropped::of(&frame).map(Some).map_err(|what| SettleError::Checkpoint(shard, first, what))
         };
         for run in std::mem::take(&mut self.dropped) {
-            // By what was dropped between them in another file.
+            // A checkpoint from another file may have closed the gap to the previous range.
             let mut last = self.dropped.pop_back();
             let joins = last.as_mut().is_some_and(|last| last.join(&run));
             let mut whole = if joins { last.take().unwrap_or(run) } else { run };
@@ -262,7 +263,7 @@ impl ShardSettling {
 }
 
 impl Step {
-    /// What the index is to know once the entries are synced, at these places.
+    /// Returns the index update to apply once the entries are synced at `locations`.
     pub fn settled(self, places: &[Option<Place>]) -> Settled {
         let mut places = places.iter().copied().flatten();
         let live = self.live.into_iter().zip(places.by_ref());
@@ -273,7 +274,7 @@ impl Step {
 
 fn run_of(header: &FrameHeader, place: Place, volume: &VolumeReader) -> Result<Dropped, SettleError> {
     if header.kind != FrameKind::Checkpoint {
-        // What its producer said of its time is in its payload, which nobody needs any more.
+        // Use the HLC: the producer's timestamp is in the payload, which is no longer needed.
         return Ok(Dropped::new(header, header.hlc.time()));
     }
     let (shard, seq) = (header.shard_id(), header.seq);
@@ -281,7 +282,7 @@ fn run_of(header: &FrameHeader, place: Place, volume: &VolumeReader) -> Result<D
     Dropped::of(&frame).map_err(|what| SettleError::Checkpoint(shard, seq, what))
 }
 
-/// Places by rising seq, so that a row is read once for all of its frames.
+/// Prefetches frame locations in seq order, so that each index row is read once.
 struct KnownPlaces<'a> {
     index: &'a Index,
     next: HashMap<ShardId, VecDeque<(Seq, Place)>>,
@@ -295,7 +296,7 @@ impl KnownPlaces<'_> {
             next.extend(self.index.places(shard, seq, FRAMES_AT_ONCE)?);
         }
         if next.front().is_some_and(|(of, _)| *of > seq) {
-            // It went back, as what was stored again does.
+            // The seq went backwards, which happens for rewritten frames.
             return self.index.place(shard, seq);
         }
         Ok(next.front().filter(|(of, _)| *of == seq).map(|(_, place)| *place))

@@ -1,4 +1,4 @@
-//! What a type cannot say: how the values of a `node.toml` must fit each other.
+//! Validates the constraints on `node.toml` values that their types cannot express.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,24 +9,25 @@ use meridian_wire::endpoint;
 
 use super::{ConfigError, NodeConfig, Span};
 
-/// Room for the largest batch and its headers in one round and one file.
+/// The largest batch and its headers must fit in one round and one file.
 const LEAST_FILE_BYTES: u64 = 16 << 20;
 const LEAST_CHECK_EVERY: Duration = Duration::from_millis(100);
 const LEAST_ROUND_BYTES: u64 = 64 << 10;
-/// A publish of the largest batch must fit, or it could never be taken.
+/// The largest batch must fit, or it could never be published.
 const LEAST_IN_FLIGHT: u64 = 16 << 20;
-/// HTTP/2's own default, and the most that it allows.
+/// HTTP/2's default and maximum flow-control windows.
 const LEAST_WINDOW: u64 = 64 << 10;
 const MOST_WINDOW: u64 = (1 << 31) - 1;
-/// The most nodes of the first start: each is a voter of the catalog, whose leader writes to all of them.
+/// Every founder is a catalog voter, and the catalog's leader replicates to all of them.
 pub const MOST_NODES: usize = 64;
-/// Of one shard.
+/// Maximum number of replicas per shard.
 const MOST_REPLICAS: u8 = 7;
-/// More files and tasks than a process should have.
+/// Upper bound for the connection and request limits, beyond which a process has too many files and tasks.
 const MOST_AT_ONCE: usize = 1 << 20;
 
 impl NodeConfig {
-    /// Checks how the values fit each other; [`NodeConfig::parse`] calls it, and so must who builds one by hand.
+    /// Validates the configuration. [`NodeConfig::parse`] calls this, and so must code that builds a configuration
+    /// directly.
     ///
     /// # Errors
     /// [`ConfigError::Invalid`] names the key.
@@ -174,7 +175,7 @@ impl NodeConfig {
         Ok(())
     }
 
-    /// A node that is to be added to a founded cluster, or was.
+    /// Validates the settings of a node that joins, or has joined, an existing cluster.
     fn check_added(&self, advertised: [(&str, &Option<String>); 2]) -> Result<(), ConfigError> {
         let own = &self.node;
         let known: Vec<_> = self.cluster.nodes.iter().map(|n| n.id.to_string()).collect();
@@ -193,7 +194,7 @@ impl NodeConfig {
                     ),
                 ));
             };
-            // It may be the address of a founder that is gone. Only the catalog knows, and checks it.
+            // Reusing a removed founder's address is allowed. Only the catalog can check for conflicts.
             endpoint(address).map_err(|reason| self.invalid(key, reason))?;
         }
         if own.advertise_peer == own.advertise_client {
@@ -341,7 +342,7 @@ impl NodeConfig {
         Ok(())
     }
 
-    /// A Raft group's times.
+    /// Validates a Raft group's heartbeat interval and election timeouts.
     fn check_election(
         &self,
         section: &str,
@@ -350,7 +351,7 @@ impl NodeConfig {
         max: Span,
     ) -> Result<(), ConfigError> {
         let invalid = |key: &str, reason: String| Err(self.invalid(format!("{section}.{key}"), reason));
-        // Raft counts in these.
+        // Raft measures time in whole milliseconds.
         if heartbeat < Span::millis(1) {
             return invalid("heartbeat", format!("{heartbeat} is too short; the minimum is 1ms"));
         }
@@ -374,7 +375,7 @@ impl NodeConfig {
         self.wan
             .resolve(&regions)
             .map_err(|error| self.invalid(format!("wan.{}", error.key()), error.to_string()))?;
-        // A delay on top of a real distance would be a lie about both.
+        // Simulated latency on top of real latency would misrepresent both.
         let peers = self.cluster.nodes.iter().enumerate();
         let peers = peers.map(|(i, node)| (format!("cluster.nodes[{i}].peer"), &node.peer));
         let own = self.node.advertise_peer.iter().map(|peer| ("node.advertise_peer".to_owned(), peer));

@@ -1,9 +1,8 @@
-//! `[console]` of a `node.toml`: what the console for browsers is told.
+//! The `[console]` section of `node.toml`, which configures the web console.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The longest name of an environment, in characters.
 const NAME: usize = 40;
 
 /// `[console]`: the console for browsers, which the admin listener serves at `/`.
@@ -27,7 +26,7 @@ impl Default for ConsoleSection {
 }
 
 impl ConsoleSection {
-    /// A key with a value that is none, and why.
+    /// Returns the first key with an invalid value, and the reason.
     pub(super) fn misfit(&self) -> Option<(&'static str, String)> {
         let Self { environment, colour, hosts } = self;
         if environment.chars().count() > NAME || environment.chars().any(char::is_control) {

@@ -1,35 +1,30 @@
-//! What can be wrong with a `node.toml`.
+//! The error type for loading `node.toml`.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Why a configuration is refused.
+/// An error from reading, parsing or validating a configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("{}: cannot read the configuration: {source}; pass the node's configuration file with --config", file.display())]
     Read {
-        /// Which file.
         file: PathBuf,
-        /// Why.
         source: io::Error,
     },
-    /// Not TOML, an unknown key, a missing key, or a value of the wrong kind.
+    /// The file has invalid TOML, an unknown or missing key, or a value of the wrong type.
     #[error("{}: {source}", file.display())]
     Parse {
-        /// Which file.
         file: PathBuf,
-        /// What and where.
         source: Box<toml::de::Error>,
     },
-    /// A value that does not fit the others.
+    /// A value is out of range or conflicts with another setting.
     #[error("{}: {key}: {reason}", file.display())]
     Invalid {
-        /// Which file.
         file: PathBuf,
-        /// The key, as in `cluster.nodes[1].peer`.
+        /// The path of the key, such as `cluster.nodes[1].peer`.
         key: String,
-        /// What is wrong, and what to write.
+        /// The problem and how to fix it.
         reason: String,
     },
 }

@@ -1,4 +1,4 @@
-//! An address as clients of Kafka are told it.
+//! A `host:port` address, as advertised to Kafka clients.
 
 use std::fmt;
 use std::net::Ipv6Addr;
@@ -6,18 +6,18 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Text that is none.
+/// The text is not a valid `host:port` address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid address {0:?}: expected host:port, such as eu-1.example:9092")]
 pub struct HostPortError(String);
 
-/// `host:port`.
+/// A `host:port` address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct HostPort {
-    /// A name or an IP address.
+    /// A host name or an IP address.
     pub host: String,
-    /// From 1.
+    /// Never 0.
     pub port: u16,
 }
 

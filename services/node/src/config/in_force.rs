@@ -1,4 +1,4 @@
-//! A configuration as it is in force: with every default, for whoever wants to see it.
+//! Renders the effective configuration, including defaults, for display.
 
 use serde::Serialize;
 
@@ -8,7 +8,7 @@ use super::{
     TlsSection, WanTable,
 };
 
-/// All sections, whether they say more than defaults or not.
+/// Like [`NodeConfig`], but also serialises the sections that have only default values.
 #[derive(Serialize)]
 struct InForce<'a> {
     node: &'a NodeSection,
@@ -29,11 +29,11 @@ struct InForce<'a> {
 }
 
 impl NodeConfig {
-    /// The text of a `node.toml` that says every setting, for callers that may see the cluster: a secret has no place in it. Keys are in
-    /// files of their own, of which it has the names, and of the headers for a collector it has the names too.
+    /// Renders every setting as TOML, without secrets, for callers with permission to view the cluster. Private keys
+    /// appear only as file names, and the values of collector headers are redacted.
     ///
     /// # Errors
-    /// A path in it that is not UTF-8.
+    /// A path is not valid UTF-8.
     pub fn in_force(&self) -> Result<String, toml::ser::Error> {
         let Self {
             node,

@@ -1,12 +1,12 @@
-//! What `log.level` may say.
+//! Validates `log.level`.
 
 use tracing_subscriber::EnvFilter;
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
-/// Parts of the program that write lines, besides those whose names tell it.
+/// Log targets without an underscore, which could otherwise be mistaken for misspelt levels.
 const PARTS: [&str; 7] = ["meridian", "openraft", "h2", "hyper", "mio", "tonic", "tower"];
 
-/// What lines come from: the crates of this program, by the names that they have in `tracing`, and others'.
+/// The `tracing` targets of the node's crates and of its dependencies.
 const CRATES: &[&str] = &[
     "meridian",
     "meridian_access",
@@ -41,16 +41,16 @@ const CRATES: &[&str] = &[
     "hyper_util",
 ];
 
-/// The parts of the program that directives name and that there are none of: a misspelt one is silent.
+/// Returns the targets in `level` that match no known crate. A misspelt target would silently log nothing.
 pub fn unknown_targets(level: &str) -> Vec<&str> {
-    // Fields of spans have commas of their own.
+    // Skip filters with span fields, because these contain commas of their own.
     let directives = level.split(',').filter(|_| !level.contains('{')).map(str::trim);
     let targets = directives.filter_map(|directive| {
         let target = directive.split(['=', '[']).next()?;
         let is_directive = directive.contains(['=', '_', ':']) && !target.is_empty();
         is_directive.then_some(target)
     });
-    // A target stands for all whose names begin with it.
+    // Targets match by prefix.
     let is_known = |target: &str| {
         let part = target.split("::").next().unwrap_or_default();
         let mut known = CRATES.iter().chain(&PARTS);
@@ -63,16 +63,16 @@ pub fn unknown_targets(level: &str) -> Vec<&str> {
     targets.filter(|target| !is_known(target)).collect()
 }
 
-/// The parts of the program that write lines, for people.
+/// A comma-separated list of the known log targets, for messages.
 pub fn known_parts() -> String {
     [CRATES, &PARTS[..]].concat().join(", ")
 }
 
-/// Whether this is a level, or `tracing` directives. A lone word that is no level would be taken for a part of the program: all else
-/// would be silent.
+/// Checks that `level` is a log level or a list of `tracing` directives. `tracing` would treat a misspelt level as a
+/// target and disable all other logging.
 ///
 /// # Errors
-/// What is neither, and what to write.
+/// A message that names the invalid part and the accepted values.
 pub fn check_level(level: &str) -> Result<(), String> {
     let is_known = |word: &str| {
         let is_level = LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level));

@@ -1,4 +1,4 @@
-//! What the limits of a configuration add up to.
+//! Computes the upper bound on a node's memory use from its configured limits.
 
 use meridian_admin::read_server::READ_BYTES;
 use meridian_gateway::gateway::audience::SHARED_ANSWER_BYTES;
@@ -11,74 +11,75 @@ use meridian_transport::connections::REFUSED_AT_ONCE;
 use super::telemetry::TRACED_BYTES;
 use super::{ByteSize, NodeConfig};
 
-/// The process itself: code, threads, the catalog, RocksDB's own structures, what the allocator keeps.
+/// Fixed overhead: code, threads, the catalog, RocksDB's internal structures and memory retained by the allocator.
 const BASE: u64 = 192 << 20;
 /// The placement's Raft group: two memtables, its log's cache, its threads and channels.
 const PLACEMENT: u64 = 48 << 20;
-/// Another node of the region, besides what is on its way to it: the windows of the connections that it dialled, which are
-/// what it may send before that is stored, and of the one on which this node reads there; and twice what it may be sent at
-/// once of lanes that it reads here, as that was read and as it is sent.
+/// Cost of each other node in the region, excluding outbound replication: the windows of its inbound connections (data
+/// not yet stored) and of the connection for reading from it, plus two copies of the lane data that it may read here at
+/// a time.
 const NEIGHBOUR: u64 = 2 * READ_BYTES + (24 << 20);
-/// A subscription of another node of the region that watches lanes here.
+/// Cost of each subscription on another node in the region that watches local lanes.
 const WATCH: u64 = 32 << 10;
-/// The idempotent producers that a shard remembers.
+/// Cost of each shard's idempotent producer state.
 const SHARD: u64 = 4 << 20;
-/// A connection, besides its window: the frame that is coming.
+/// Cost of each connection, excluding its window: one incoming frame.
 const CONNECTION: u64 = 192 << 10;
-/// What TLS adds to a connection: two of its records as they come, one decrypted, and what is encrypted and waits to be sent.
+/// TLS overhead per connection: two incoming records, one decrypted record and the encrypted send buffer.
 const TLS_CONNECTION: u64 = 160 << 10;
-/// A request: its headers and a small message decoded, a frame that waits for room, and what HTTP/2 takes of an answer
-/// that nobody fetches.
+/// Cost of each request: its headers, a small decoded message, a frame that waits for capacity, and the unread response
+/// that HTTP/2 buffers.
 const REQUEST: u64 = 768 << 10;
-/// A subscription, besides its request: the lanes of the widest stream in three regions, those that other nodes have told of, and
-/// its cursor.
+/// Cost of each subscription, excluding its request: the lanes of the widest stream in three regions, the lanes
+/// reported by other nodes, and its cursor.
 const SUBSCRIPTION: u64 = 768 << 10;
-/// A link, besides its credit: the windows of its connections, one dialled, which is so much wider than the credit, and one accepted.
+/// Cost of each link, excluding its credit: the amount by which the outbound connection's window exceeds the credit,
+/// plus the inbound connection's window.
 const LINK: u64 = (8 + 8) << 20;
-/// What is read for links of volume files at once: the parts that are held, and as many buffers.
+/// Concurrent reads of volume files for links: the cached parts and an equal number of buffers.
 const AROUND: u64 = 24 << 20;
-/// What is read for another region's node: two reads at once, each of what lies together or of the largest frame, and as it is sent.
+/// Cost of serving each remote node: two concurrent reads, each of a contiguous range or of the largest frame, plus the
+/// send buffer.
 const FED: u64 = (2 * 16 + 4) << 20;
-/// One more connection of a link, besides its part of the link's credit: the windows of its connections, one dialled and one
-/// accepted, and a frame that is larger than what was left of that part.
+/// Cost of each additional connection of a link, excluding its share of the credit: the outbound and inbound windows,
+/// plus a frame that exceeds the remaining share.
 const EXTRA_CONNECTION: u64 = (8 + 8 + 16) << 20;
-/// Frames that are repaired, a part at a time: as they came, the largest message after them, and as they are written.
+/// Frame repair, one chunk at a time: the received frames, one further message of maximum size, and the write buffer.
 const REPAIR: u64 = 64 << 20;
-/// Where events are traced: batches that wait to be looked at, one that is decompressed, and spans that wait to be sent.
+/// Cost of event tracing: batches queued for inspection, one decompressed batch, and spans queued for export.
 const TRACES: u64 = TRACED_BYTES as u64 + (40 << 20);
 
-/// Members of Kafka's groups, and the sessions of its share groups: `meridian_kafka` takes no more for them.
+/// The limit that `meridian_kafka` enforces for Kafka group members and share sessions.
 const KAFKA_GROUPS: u64 = 64 << 20;
 
 impl NodeConfig {
-    /// The most memory that the node's process takes, whatever clients and peers do. Counted are:
+    /// Returns an upper bound on the process's memory use, whatever clients and peers do. The bound includes:
     ///
-    /// - the process with its index, and for each shard its newest frames and its producers;
-    /// - three times the bytes of publishes in flight: as they came, as they are stored, and as they are written; and once more where clients of Kafka
-    ///   come, whose requests are copied;
-    /// - what the events of large publishes take while they are taken apart and answered, what large cursors take, and what
-    ///   digests of many lanes do;
-    /// - twice the bytes on their way to subscribers: as they were read, and as they are sent; and what batches take beyond that which
-    ///   are given in parts; and answers that are kept for other readers of the same stream;
-    /// - the first batches of publishers that wait for their quotas;
-    /// - usage frames on their way into the log and out of it, but not the books that they add up to;
-    /// - the keys of readers that want the latest event of each;
-    /// - consumer groups and work queues, with what of them is on its way into the logs;
-    /// - for each connection its window, also of those that are being refused, for each request what HTTP/2 holds of its answer, for
-    ///   each subscription what it knows of its lanes;
-    /// - the Raft group of the region's placement, and for each other node of the region what is on its way to it, what it may
-    ///   send ahead, and what its subscriptions read here;
-    /// - for each link into this region twice its credit, and its windows, one of which is as wide; and the windows of one more connection to each
-    ///   other node of its region;
-    /// - what is read of the volume for nodes of other regions;
-    /// - what is fetched from elsewhere in the place of damaged frames;
-    /// - where events are traced, batches and spans on their way to the collector.
+    /// - the process, the index, and each shard's newest frames and producer state;
+    /// - three copies of in-flight publishes (received, stored and written), and a fourth with a Kafka listener, which
+    ///   copies requests;
+    /// - decoded events and responses of large publishes, large cursors, and digests of many lanes;
+    /// - two copies of in-flight deliveries (read and sent), the excess of batches delivered in parts, and responses
+    ///   cached for other readers of the same stream;
+    /// - the first batches of publishers that are waiting for quota;
+    /// - usage frames being written to and read from the log, but not the ledger;
+    /// - the keys of latest-by-key readers;
+    /// - consumer groups and work queues, with their pending log writes;
+    /// - each connection's window (also while it is being rejected), each request's HTTP/2 response buffer, and each
+    ///   subscription's lane state;
+    /// - the placement Raft group and, for each other node in the region, data in flight in both directions and its
+    ///   subscriptions' reads;
+    /// - for each inbound link, twice its credit, its windows (one as wide as the credit), and the windows of an
+    ///   additional connection to each other node of the source region;
+    /// - volume reads for nodes in other regions;
+    /// - frames fetched to repair damaged ones;
+    /// - with tracing enabled, batches and spans queued for the collector.
     pub fn memory_bound(&self) -> ByteSize {
         let elsewhere = self.cluster.nodes.iter().filter(|node| node.region != self.node.region).count();
         self.memory_bound_among(self.neighbours(), elsewhere)
     }
 
-    /// The same, with so many other nodes in the region, and so many in other regions.
+    /// Like [`Self::memory_bound`], for the given numbers of other nodes in this region and in other regions.
     pub fn memory_bound_among(&self, neighbours: usize, elsewhere: usize) -> ByteSize {
         let limits = &self.limits;
         let shards: u64 = self.cluster.regions.iter().map(|region| u64::from(region.shards)).sum();

@@ -1,8 +1,6 @@
-//! `node.toml`: everything a node is told before it starts.
+//! The node configuration file, `node.toml`.
 //!
-//! Flows in: a file. Flows out: a checked [`NodeConfig`], or an error that names the file, the key and what to write
-//! instead. Must never accept a key that it does not know, nor a setting that is not acted upon: what does not work yet
-//! is refused.
+//! Unknown keys and settings that would have no effect are rejected. Errors name the file, the key and the fix.
 
 mod check;
 mod console;
@@ -85,7 +83,7 @@ pub struct NodeConfig {
     /// Thread settings.
     #[serde(default, skip_serializing_if = "is_default")]
     pub runtime: RuntimeSection,
-    /// The file that this was read from; relative paths in it are relative to its folder.
+    /// The file that the configuration was loaded from. Relative paths are resolved from its directory.
     #[serde(skip)]
     pub file: PathBuf,
 }
@@ -230,7 +228,7 @@ impl Default for ListenSection {
 }
 
 impl ListenSection {
-    /// Each listener with the name of its key.
+    /// Returns each configured listener's key and address.
     pub fn all(&self) -> Vec<(&'static str, SocketAddr)> {
         let always = [("client", self.client), ("peer", self.peer), ("admin", self.admin)];
         always.into_iter().chain(self.kafka.map(|kafka| ("kafka", kafka))).collect()
@@ -330,7 +328,7 @@ impl Default for LimitsSection {
 }
 
 impl LimitsSection {
-    /// A link's credit, as sizes of windows and buffers come.
+    /// `link_credit_bytes` as a `usize`, for sizing windows and buffers.
     pub fn link_credit(&self) -> usize {
         usize::try_from(self.link_credit_bytes.0).unwrap_or(usize::MAX)
     }
@@ -400,12 +398,12 @@ pub struct RaftSection {
 }
 
 impl RaftSection {
-    /// The least `election_min` over lines of this round trip: who asks for votes waits for two answers, one after the other.
+    /// The lowest usable `election_min` for this round-trip time. A candidate waits for two consecutive round trips.
     pub fn least_election(round_trip: Duration) -> Span {
         Span::rounded(round_trip * 5 / 2)
     }
 
-    /// Longer elections, where the lines need them.
+    /// Raises the election timeouts if they are too short for `round_trip`.
     #[must_use]
     pub fn over(self, round_trip: Duration) -> Self {
         let least = Self::least_election(round_trip);
@@ -510,20 +508,20 @@ impl Default for RuntimeSection {
 }
 
 impl NodeConfig {
-    /// Reads and checks a file.
+    /// Reads and validates a configuration file.
     ///
     /// # Errors
-    /// [`ConfigError`] names the file, the key and what to write instead.
+    /// [`ConfigError`] names the file, the key and the fix.
     pub fn load(file: &Path) -> Result<Self, ConfigError> {
         let text = meridian_files::read_text(file)
             .map_err(|source| ConfigError::Read { file: file.to_owned(), source })?;
         Self::parse(file, &text)
     }
 
-    /// Checks a file's text; `file` is what errors name and what relative paths start from.
+    /// Parses and validates `text`. `file` is used in error messages and to resolve relative paths.
     ///
     /// # Errors
-    /// As [`NodeConfig::load`].
+    /// See [`NodeConfig::load`].
     pub fn parse(file: &Path, text: &str) -> Result<Self, ConfigError> {
         let mut config: Self = toml::from_str(text)
             .map_err(|source| ConfigError::Parse { file: file.to_owned(), source: Box::new(source) })?;
@@ -531,15 +529,15 @@ impl NodeConfig {
         let table: toml::Table = text.parse().unwrap_or_default();
         config.fill_ports(&table);
         config.fill_auth(&table);
-        // Files of 0.1.0 may simulate lines that need more time.
+        // Files written by 0.1.0 may simulate latencies that need longer election timeouts.
         config.raft = config.raft.over(config.wan.longest());
         config.check()?;
         Ok(config)
     }
 
-    /// Where `[listen]` leaves out a port, it is that of the node's own address, if that is on this machine. Behind any other there may
-    /// be something that passes on to the default port. A node that is alone was always reached at the default ports, whatever it says
-    /// of itself.
+    /// Gives a listener that `[listen]` omits the port of the node's advertised address, if that address is on
+    /// loopback. Any other address may be a proxy that forwards to the default port. A single node keeps the default
+    /// ports, for compatibility.
     fn fill_ports(&mut self, table: &toml::Table) {
         if self.cluster.nodes.len() < 2 {
             return;
@@ -557,8 +555,8 @@ impl NodeConfig {
         }
     }
 
-    /// Where `[auth]` does not say whether callers are asked who they are, they are on a network, unless the file accepts that this is
-    /// insecure: such files are older than the question.
+    /// Defaults `auth.required` to true if a listener other than the admin listener has a non-loopback address. Files
+    /// that set `insecure_non_loopback` are exempt, because they may predate authentication.
     fn fill_auth(&mut self, table: &toml::Table) {
         let is_set = table.get("auth").is_some_and(|auth| auth.get("required").is_some());
         let is_open = |(name, address): (&str, SocketAddr)| name != "admin" && !address.ip().is_loopback();
@@ -568,39 +566,39 @@ impl NodeConfig {
         }
     }
 
-    /// The text of a `node.toml` that says this; sections that say nothing but defaults are left out.
+    /// Serialises the configuration, omitting sections that have only default values.
     ///
     /// # Errors
-    /// A path in it that is not UTF-8.
+    /// A path is not valid UTF-8.
     pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
         toml::to_string_pretty(self)
     }
 
-    /// The data folder.
+    /// The resolved path of the data directory.
     pub fn data_dir(&self) -> PathBuf {
         let folder = self.file.parent().unwrap_or(Path::new(""));
         let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
         if self.node.data == Path::new(".") { folder.to_owned() } else { folder.join(&self.node.data) }
     }
 
-    /// A file that the configuration names: relative to its own folder.
+    /// Resolves `file` relative to the configuration file's directory.
     pub fn beside(&self, file: &Path) -> PathBuf {
         self.file.parent().unwrap_or(Path::new("")).join(file)
     }
 
     /// The region that this node is in.
     pub fn region(&self) -> &RegionEntry {
-        // `check` has found it; a config built by hand that skipped it gets the first.
+        // `check` guarantees a match. An unchecked configuration falls back to the first region.
         let own = self.cluster.regions.iter().find(|r| r.name == self.node.region);
         own.unwrap_or(&self.cluster.regions[0])
     }
 
-    /// Whether this node takes part in the first start.
+    /// Whether this node is one of the nodes that bootstrap the cluster.
     pub fn is_founder(&self) -> bool {
         self.cluster.nodes.iter().any(|n| n.id == self.node.id)
     }
 
-    /// What the other nodes and what clients dial to reach this one.
+    /// The addresses at which peers and clients reach this node, in that order.
     pub fn own_addresses(&self) -> (String, String) {
         match self.cluster.nodes.iter().find(|n| n.id == self.node.id) {
             Some(own) => (own.peer.clone(), own.client.clone()),
@@ -611,29 +609,29 @@ impl NodeConfig {
         }
     }
 
-    /// What clients of Kafka dial to reach this node; none: it does not listen for them.
+    /// The address advertised to Kafka clients, or `None` if the Kafka listener is disabled.
     pub fn kafka_address(&self) -> Option<HostPort> {
         let listener = self.listen.kafka?;
         if let Some(advertised) = &self.node.advertise_kafka {
             return Some(advertised.clone());
         }
-        // Some clients try ::1 first where it says localhost.
+        // Avoid `localhost`, for which some clients try ::1 first.
         let host = meridian_wire::endpoint(&self.own_addresses().1).ok().filter(|host| host != "localhost");
         let (own, others) = (listener.ip(), self.listen.client.ip());
         let is_on_all = own.is_unspecified();
-        // The host of other clients leads to where their listener is, and this one may be on another network.
+        // The client host name resolves to the client listener's IP address, but the Kafka listener may be on another
+        // network.
         let is_there_too = is_on_all || own == others || others.is_unspecified() && !own.is_loopback();
         let host = host.filter(|_| is_there_too);
         let local = || if is_on_all { "127.0.0.1".to_owned() } else { own.to_string() };
         Some(HostPort { host: host.unwrap_or_else(local), port: listener.port() })
     }
 
-    /// How many other nodes of the first start are in this node's region.
+    /// Number of other founders in this node's region.
     pub fn neighbours(&self) -> usize {
         self.cluster.nodes.iter().filter(|n| n.region == self.node.region && n.id != self.node.id).count()
     }
 
-    /// A region by its name.
     pub fn region_named(&self, name: &RegionName) -> Option<&RegionEntry> {
         self.cluster.regions.iter().find(|r| r.name == *name)
     }

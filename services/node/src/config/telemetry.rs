@@ -1,4 +1,4 @@
-//! `[telemetry]` of a `node.toml`, and the variables of OpenTelemetry that go before it.
+//! The `[telemetry]` section of `node.toml`, and the OpenTelemetry environment variables that override it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Span;
 
-/// What is shown in the place of a secret.
+/// Displayed instead of a secret.
 const HIDDEN: &str = "(hidden)";
-/// Bytes of batches that may wait to be looked at for sampled events. Beyond that they pass untraced.
+/// Maximum size of the batches queued for inspection for sampled events. Further batches are not traced.
 pub const TRACED_BYTES: usize = 16 << 20;
-/// Where OTLP's spans go over HTTP.
+/// URL path for OTLP spans over HTTP.
 const TRACES_PATH: &str = "/v1/traces";
 
 /// `[telemetry]`: spans of sampled events, for a collector that speaks OTLP. OpenTelemetry's variables (`OTEL_…`) go before what is said here.
@@ -75,13 +75,13 @@ impl Default for TelemetrySection {
 }
 
 impl TelemetrySection {
-    /// For those who may see the configuration.
+    /// Returns a copy with the header values redacted, for display.
     pub(super) fn without_secrets(&self) -> Self {
         let headers = self.headers.keys().map(|name| (name.clone(), Secret(HIDDEN.to_owned())));
         Self { headers: headers.collect(), ..self.clone() }
     }
 
-    /// A key with a value that is none, and why.
+    /// Returns the first key with an invalid value, and the reason.
     pub(super) fn misfit(&self) -> Option<(&'static str, String)> {
         if let Err(why) = self.collector() {
             return Some(("endpoint", why));
@@ -95,10 +95,10 @@ impl TelemetrySection {
         self.timeout.get().is_zero().then(|| ("timeout", "must be greater than 0".to_owned()))
     }
 
-    /// The address that spans go to.
+    /// The URL that spans are exported to.
     ///
     /// # Errors
-    /// `endpoint` is none.
+    /// `endpoint` is invalid.
     pub fn collector(&self) -> Result<Uri, String> {
         let usual = match self.protocol {
             OtlpProtocol::Grpc => "http://127.0.0.1:4317",
@@ -126,14 +126,14 @@ impl TelemetrySection {
         }
     }
 
-    /// As OpenTelemetry's variables change it, with a word on each that is of no use here. Its headers are read by who sends them, and what
-    /// describes the service too.
+    /// Applies the `OTEL_…` environment variables, and returns a warning for each unusable one. The exporter reads the
+    /// variables for headers and resource attributes itself.
     pub fn over(mut self, variable: impl Fn(&str) -> Option<String>) -> (Self, Vec<String>) {
         let mut useless = Vec::new();
         let set = |name: &str| {
             variable(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
         };
-        // What is said of traces goes before what is said of everything.
+        // A trace-specific variable takes precedence over the generic one.
         let of_otlp = |what: &str| {
             let names = [format!("OTEL_EXPORTER_OTLP_TRACES_{what}"), format!("OTEL_EXPORTER_OTLP_{what}")];
             names.into_iter().find_map(|name| set(&name).map(|value| (name, value)))
@@ -163,7 +163,8 @@ impl TelemetrySection {
             match changed.collector() {
                 Ok(_) => self = changed,
                 Err(why) => {
-                    // Spans, and the headers with them, go to whom they are meant for, or to nobody.
+                    // Do not fall back to another collector, which would receive spans and headers that were not meant
+                    // for it.
                     self.traces = false;
                     useless.push(format!("{name}: {why}; no spans are sent"));
                 }

@@ -1,4 +1,4 @@
-//! Every refusal of a `node.toml`, by the key that its message must name.
+//! Tests for parsing and validating `node.toml`. Every error message must name the offending key.
 
 use std::path::Path;
 
@@ -43,13 +43,13 @@ fn parse(text: &str) -> Result<NodeConfig, ConfigError> {
     NodeConfig::parse(Path::new("world/eu-1/node.toml"), text)
 }
 
-/// The message for GOOD with `from` replaced by `to`.
+/// The error message for `VALID_CONFIG` with `from` replaced by `to`.
 fn refusal(from: &str, to: &str) -> String {
     assert!(GOOD.contains(from), "{from}");
     parse(&GOOD.replace(from, to)).expect_err(to).to_string()
 }
 
-/// The message for GOOD with more sections.
+/// The error message for `VALID_CONFIG` with extra sections appended.
 fn refusal_with(more: &str) -> String {
     parse(&format!("{GOOD}\n{more}")).expect_err(more).to_string()
 }
@@ -190,7 +190,7 @@ fn on_a_network_a_listener_is_encrypted_and_callers_are_asked() {
         let message = open(&tls, "").unwrap_err().to_string();
         assert!(message.contains(&format!("listen.{listener}: 0.0.0.0:")), "{message}");
         assert!(message.contains(&format!("Set tls.{listener}_cert")), "{message}");
-        // Files of before say this, and nothing changes for them.
+        // Older files set this flag, and must keep working without authentication.
         assert!(!open(&tls, "insecure_non_loopback = true").unwrap().auth.required);
     }
     assert!(!parse(GOOD).unwrap().auth.required);
@@ -233,7 +233,7 @@ fn the_cluster_must_fit_itself() {
     }
 }
 
-/// GOOD, as node 3 has it, which is added to the cluster later.
+/// `VALID_CONFIG` for node 3, which joins the cluster later.
 fn added(more: &str) -> String {
     GOOD.replace("[node]\nid = 2", &format!("[node]\nid = 3\n{more}"))
 }
@@ -252,10 +252,10 @@ fn a_node_that_is_added_later_says_where_it_is() {
     let founder = parse(GOOD).unwrap();
     assert!(founder.is_founder());
     assert_eq!(founder.own_addresses().0, "http://127.0.0.1:7502");
-    // It need not name a founder of every region.
+    // A joining node need not list a founder of every region.
     let seeds = added(ADVERTISED).replace("id = 1\nregion = \"us\"", "id = 1\nregion = \"eu\"");
     assert_eq!(parse(&seeds).unwrap().neighbours(), 2);
-    // A replacement may have the addresses of a founder that the file still names.
+    // A replacement node may reuse the addresses of a founder that the file still lists.
     parse(&added(&ADVERTISED.replace("7503", "7501").replace("7403", "7401"))).unwrap();
 
     for (more, key, says) in [
@@ -278,7 +278,7 @@ fn a_node_that_is_added_later_says_where_it_is() {
     assert!(message.contains("node.region: ap is not listed in cluster.regions"), "{message}");
 }
 
-/// GOOD with more nodes, from number 3 on, in a region.
+/// `VALID_CONFIG` with `extra` more nodes in `region`, numbered from 3.
 fn with_nodes(region: &str, more: u16) -> String {
     let entry = |id: u16| {
         let (peer, client) = (8000 + id, 9000 + id);
@@ -301,7 +301,7 @@ fn a_region_has_as_many_nodes_as_it_is_given() {
     assert_eq!(parse(&with_nodes("us", 2)).unwrap().neighbours(), 0, "they are another region's");
     let message = parse(&with_nodes("eu", 63)).unwrap_err().to_string();
     assert!(message.contains("cluster.nodes: 65 nodes are too many; the maximum is 64"), "{message}");
-    // What holds for nodes of two regions holds for those of one.
+    // Ids and addresses must also be unique within a region.
     for (from, to, key, says) in [
         ("id = 4", "id = 3", "cluster.nodes[3].id", "already the id of cluster.nodes[2]"),
         (":8004", ":8003", "cluster.nodes[3].peer", "already used by cluster.nodes[2].peer"),
@@ -346,7 +346,7 @@ fn a_port_that_listen_leaves_out_is_that_of_the_nodes_own_address() {
     };
     assert_eq!(ports(rest), [7402, 7502, 7601]);
     assert_eq!(ports(&format!("{rest}[listen]\nclient = \"127.0.0.1:9000\"")), [9000, 7502, 7601]);
-    // There something may pass on to where the node listened before.
+    // A remote address may be a proxy that forwards to the default port.
     let elsewhere = rest.replace("http://127.0.0.1:7402", "http://eu.example:443");
     assert_eq!(ports(&elsewhere), [7401, 7502, 7601]);
     let added = rest.replace("id = 2\nregion = \"eu\"\n\n[cluster]", "id = 3\nregion = \"eu\"\n\
@@ -454,7 +454,7 @@ fn a_simulated_wan_is_for_one_machine() {
     );
     assert!(refusal_with("[wan]\nus-mars = \"80ms\"").contains("wan.us-mars: "));
     let far = GOOD.replace("http://127.0.0.1:7501", "http://10.0.0.1:7501");
-    parse(&far).expect("another machine, nothing simulated");
+    parse(&far).expect("a remote peer is valid without simulated latency");
     let message = parse(&format!("{far}\n{wan}")).unwrap_err().to_string();
     assert!(message.contains("wan: ") && message.contains("10.0.0.1:7501"), "{message}");
 }

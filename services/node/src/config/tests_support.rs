@@ -6,7 +6,7 @@ use meridian_types::{ClusterUuid, NodeId, RegionId, RegionName};
 
 use super::{ClusterSection, ListenSection, NodeConfig, NodeEntry, NodeSection, RegionEntry, Span};
 
-/// A cluster of two regions, `us` with node 1 and `eu` with node 2; the file would be `folder/node.toml`.
+/// A configuration at `dir/node.toml` for a cluster with node 1 in `us` and node 2 in `eu`.
 pub fn config_of_node(id: u32, folder: &Path) -> NodeConfig {
     let name = |id: u32| RegionName::new(if id == 1 { "us" } else { "eu" }).unwrap();
     let regions = [1, 2].map(|id| RegionEntry { id: RegionId(id), name: name(id.into()), shards: 4 });
@@ -46,7 +46,7 @@ pub fn config_of_node(id: u32, folder: &Path) -> NodeConfig {
     config
 }
 
-/// One more node for that cluster.
+/// A `cluster.nodes` entry with loopback ports derived from `id`.
 pub fn node_beside(id: u16, region: &str) -> NodeEntry {
     NodeEntry {
         id: NodeId(id.into()),

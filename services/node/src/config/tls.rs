@@ -1,4 +1,4 @@
-//! `[tls]` of a `node.toml`: which listeners speak TLS, with which certificates, and how nodes dial each other.
+//! The `[tls]` section of `node.toml`: the certificates and TLS modes of the listeners and of peer connections.
 
 use std::path::PathBuf;
 
@@ -101,19 +101,19 @@ pub enum PeerMode {
 }
 
 impl TlsSection {
-    /// How this node speaks with others; none: it has no certificate for them.
+    /// The TLS mode between nodes, or `None` if there is no peer certificate.
     pub fn peers(&self) -> Option<PeerMode> {
         self.peer_cert.as_ref()?;
         Some(self.peer_mode.unwrap_or(PeerMode::Require))
     }
 
-    /// What the client listener takes; none: only plain text.
+    /// The client listener's TLS mode, or `None` if it accepts only plaintext.
     pub fn clients(&self) -> Option<ClientMode> {
         self.client_cert.as_ref()?;
         Some(self.client_mode.unwrap_or(ClientMode::Require))
     }
 
-    /// The listeners, by their keys in `[listen]`, that take nothing but TLS.
+    /// Whether the listener with this `[listen]` key accepts only TLS.
     pub fn encrypts(&self, listener: &str) -> bool {
         match listener {
             "client" | "kafka" => self.clients() == Some(ClientMode::Require),
@@ -122,7 +122,7 @@ impl TlsSection {
         }
     }
 
-    /// A key that does not fit the others, and why.
+    /// Returns the first key that is invalid or conflicts with another, and the reason.
     pub(super) fn misfit(&self) -> Option<(&'static str, String)> {
         let pairs = [
             (("client_cert", &self.client_cert), ("client_key", &self.client_key)),

@@ -1,4 +1,4 @@
-//! Sizes and durations as people write them in `node.toml`: `64MiB`, `80ms`.
+//! Human-readable sizes and durations for `node.toml`, such as `64MiB` and `80ms`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,15 +7,13 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Why a size or a duration is refused.
+/// An error from parsing a size or a duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
-    /// Not a size.
     #[error(
         "{0:?} is not a size; expected a whole number and a unit, such as 64MiB (units: B, KiB, MiB, GiB)"
     )]
     Size(String),
-    /// Not a duration.
     #[error(
         "{0:?} is not a duration; expected a whole number and a unit, such as 80ms (units: us, ms, s, m, h)"
     )]
@@ -36,12 +34,12 @@ fn split(text: &str) -> Option<(u64, &str)> {
 pub struct ByteSize(pub u64);
 
 impl ByteSize {
-    /// So many MiB.
+    /// Creates a size of `count` MiB.
     pub const fn mib(count: u64) -> Self {
         Self(count << 20)
     }
 
-    /// The bare number of bytes.
+    /// The size in bytes.
     pub const fn get(self) -> u64 {
         self.0
     }
@@ -76,17 +74,16 @@ impl fmt::Display for ByteSize {
 pub struct Span(pub Duration);
 
 impl Span {
-    /// So many milliseconds.
+    /// Creates a span of `count` milliseconds.
     pub const fn millis(count: u64) -> Self {
         Self(Duration::from_millis(count))
     }
 
-    /// In whole milliseconds.
+    /// Truncates `duration` to whole milliseconds.
     pub fn rounded(duration: Duration) -> Self {
         Self::millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// The standard library's type.
     pub const fn get(self) -> Duration {
         self.0
     }
@@ -115,7 +112,7 @@ impl FromStr for Span {
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let us = u64::try_from(self.0.as_micros()).unwrap_or(u64::MAX);
-        // Minutes and hours are for reading only: 90 s should stay 90s.
+        // Minutes and hours are parsed but never printed: 90 s should stay 90s.
         for (name, factor) in &SPANS[2..] {
             if us.is_multiple_of(*factor) {
                 return write!(f, "{}{name}", us / factor);

@@ -1,4 +1,4 @@
-//! Simulated round trips between pairs of regions, as `[wan]` and `--wan` give them.
+//! Simulated round-trip times between pairs of regions, from `[wan]` or `--wan`.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -10,66 +10,57 @@ use serde::{Deserialize, Serialize};
 
 use super::units::{Span, UnitError};
 
-/// Why a table of round trips is refused.
+/// An error from parsing or resolving a [`WanTable`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WanError {
-    /// Not `region-region`.
+    /// The key is not two known regions joined by a hyphen.
     #[error(
         "{key:?} is not a pair of regions; expected two of this cluster's regions ({regions}) joined by a \
      hyphen, such as us-eu"
     )]
     Pair {
-        /// As given.
         key: String,
-        /// The regions there are.
+        /// The cluster's regions, comma-separated.
         regions: String,
     },
-    /// Region names with a `-` let it be read in two ways.
+    /// The key can be split in more than one way, because region names contain hyphens.
     #[error("{key:?} is ambiguous: it matches more than one pair of regions; rename a region")]
     Ambiguous {
-        /// As given.
         key: String,
     },
-    /// `us-us`.
+    /// The key names one region twice, as in `us-us`.
     #[error("{key:?} specifies the same region twice; latency within a region is not simulated")]
     Same {
-        /// As given.
         key: String,
     },
-    /// `us-eu` and `eu-us`.
+    /// A pair appears twice, as in `us-eu` and `eu-us`.
     #[error("{key:?} is given twice; one round-trip time applies to both directions")]
     Twice {
-        /// As given.
         key: String,
     },
-    /// Not `us-eu=80ms`.
+    /// The entry does not have the form `us-eu=80ms`.
     #[error(
         "{key:?} is not a round-trip time; expected a comma-separated list of entries such as us-eu=80ms"
     )]
     Form {
-        /// As given.
         key: String,
     },
-    /// Not a duration.
+    /// The value is not a duration.
     #[error("{key}: {source}")]
     Duration {
-        /// As given.
         key: String,
-        /// What is wrong with it.
         source: UnitError,
     },
-    /// Longer than any real one.
+    /// The round-trip time is unrealistically long.
     #[error("{key}: {span} is longer than a minute")]
     TooLong {
-        /// As given.
         key: String,
-        /// As given.
         span: Span,
     },
 }
 
 impl WanError {
-    /// The entry at fault.
+    /// The key of the invalid entry.
     pub fn key(&self) -> &str {
         match self {
             Self::Pair { key, .. }
@@ -88,16 +79,17 @@ impl WanError {
 #[serde(transparent)]
 pub struct WanTable(pub BTreeMap<String, Span>);
 
-/// Checked and resolved: (smaller name, larger name) → round trip.
+/// Validated round-trip times, keyed by the two region names in ascending order.
 pub type Resolved = BTreeMap<(RegionName, RegionName), Duration>;
 
 impl WanTable {
-    /// Whether nothing is simulated.
+    /// Whether no latency is simulated.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Which pairs the keys name. Region names may hold a `-`, so the regions decide where a key is split.
+    /// Resolves each key to a pair of regions. Region names may contain `-`, so the known names determine where a key
+    /// is split.
     pub fn resolve(&self, regions: &[RegionName]) -> Result<Resolved, WanError> {
         let mut table = Resolved::new();
         for (key, span) in &self.0 {
@@ -125,12 +117,12 @@ impl WanTable {
         Ok(table)
     }
 
-    /// The longest round trip that is simulated.
     pub fn longest(&self) -> Duration {
         self.0.values().map(|span| span.get()).max().unwrap_or_default()
     }
 
-    /// The round trip asked for between two regions, in either order; zero where none is simulated, as within a region.
+    /// The configured round-trip time between two regions, in either order. Zero if none is simulated, as within a
+    /// region.
     pub fn round_trip(&self, a: &RegionName, b: &RegionName) -> Duration {
         let either = [format!("{a}-{b}"), format!("{b}-{a}")];
         either.iter().find_map(|key| self.0.get(key)).map_or(Duration::ZERO, |span| span.get())
@@ -141,7 +133,7 @@ fn ordered(a: &RegionName, b: &RegionName) -> (RegionName, RegionName) {
     if a <= b { (a.clone(), b.clone()) } else { (b.clone(), a.clone()) }
 }
 
-/// `us-eu=80ms,us-ap=150ms`
+/// Parses a list such as `us-eu=80ms,us-ap=150ms`.
 impl FromStr for WanTable {
     type Err = WanError;
 

@@ -1,4 +1,4 @@
-//! Implements the listener's traits.
+//! Implements the Kafka listener's backend traits for a node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::Parts;
 use super::views::{Views, writers};
 use crate::config::HostPort;
 
-/// The node's part for the listener. Clones are one.
+/// The Kafka listener's interface to the node. Clones share state.
 #[derive(Clone)]
 pub(crate) struct NodeBus(Arc<(Parts, Views)>);
 
@@ -38,7 +38,7 @@ impl Bus for NodeBus {
         let certificate = peer.certificate.as_deref();
         match self.0.0.guests.let_in(peer.address, certificate, key) {
             Ok(guest) => Ok(NodeCaller { bus: self.clone(), guest }),
-            // The gateway speaks of metadata, which there is none of here.
+            // The gateway's message refers to gRPC metadata, which Kafka clients do not have.
             Err(error) if key.or(certificate).is_none() => {
                 let message = "authentication is required: set sasl.mechanism to PLAIN and use an API key as the \
                  password, or present a client certificate if the listener uses TLS";
@@ -54,7 +54,7 @@ impl Bus for NodeBus {
     }
 }
 
-/// The bus on behalf of a client.
+/// The backend as seen by one authenticated client.
 #[derive(Clone)]
 pub(crate) struct NodeCaller {
     bus: NodeBus,
@@ -96,7 +96,7 @@ impl Caller for NodeCaller {
     fn world(&self) -> World {
         let Parts { me, catalog, creates_topics, max_transaction_timeout_ms, .. } = &self.bus.0.0;
         World {
-            // Clients take the nodes of one region for a cluster.
+            // Each region appears to Kafka clients as a separate cluster.
             cluster: format!("{}.{}", me.cluster, me.region),
             me: me.node,
             brokers: self.brokers(),
@@ -239,7 +239,7 @@ impl Caller for NodeCaller {
         if brokers.iter().any(|broker| broker.node == coordinator) {
             return Some(coordinator);
         }
-        // It takes no clients of Kafka. Any other one does, as long as all nodes name the same.
+        // The coordinator has no Kafka listener. Any broker can stand in, provided that all nodes choose the same one.
         let sum = group.bytes().fold(0, |sum: usize, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
         brokers.get(sum.checked_rem(brokers.len())?).map(|broker| broker.node)
     }

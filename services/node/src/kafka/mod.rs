@@ -1,7 +1,6 @@
-//! The bus as the Kafka listener wants it.
+//! Implements the Kafka listener's backend on top of the gateway, the catalog and the region.
 //!
-//! Flows in: what clients of Kafka want, as that crate says it. Flows out: requests of the gateway, and what the catalog and the region know of
-//! streams and nodes. Must never decide what a client may do, or know Kafka's protocol.
+//! This module makes no authorization decisions and knows nothing of the Kafka wire protocol.
 
 mod bus;
 mod views;
@@ -16,16 +15,15 @@ use meridian_shard::ShardHost;
 
 pub(crate) use self::bus::NodeBus;
 
-/// What the node has for it.
+/// The node components that the Kafka backend uses.
 pub(crate) struct Parts {
-    /// This node.
     pub me: NodeIdentity,
     pub catalog: CatalogHandle,
     pub region: Region,
     pub host: Arc<ShardHost>,
-    /// Whoever lets clients in.
+    /// Authenticates clients and opens their sessions.
     pub guests: Guests,
-    /// Topics are made that clients name.
+    /// Whether to create a topic when a client refers to one that does not exist.
     pub creates_topics: bool,
     /// `kafka.max_transaction_timeout`
     pub max_transaction_timeout_ms: u32,

@@ -1,4 +1,4 @@
-//! What clients of Kafka are told of streams. Each request names some, so it is kept for a moment.
+//! A short-lived cache of the stream metadata that nearly every Kafka request needs.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap};
@@ -13,17 +13,17 @@ use parking_lot::Mutex;
 
 use super::Parts;
 
-/// Who is told of an old leader asks again a moment later.
+/// Brief staleness is harmless, because a client that gets an old leader retries.
 const KEPT_FOR: Duration = Duration::from_millis(100);
-/// So many are kept.
+/// The cache is cleared when it reaches this size.
 const KEPT: usize = 1024;
 
-/// See the module.
+/// Caches a [`StreamView`] per stream.
 #[derive(Default)]
 pub(super) struct Views(Mutex<HashMap<StreamId, Kept>>);
 
 struct Kept {
-    /// A changed stream has another one.
+    /// The catalog replaces this `Arc` when the stream changes, which invalidates the entry.
     row: Arc<StreamRow>,
     at: Instant,
     view: Arc<StreamView>,
@@ -36,12 +36,12 @@ impl Kept {
 }
 
 impl Views {
-    /// Of a stream.
+    /// Returns the view of one stream.
     pub fn of(&self, parts: &Parts, row: &Arc<StreamRow>) -> Arc<StreamView> {
         self.look_up(row, &mut Leaders::new(parts))
     }
 
-    /// Of these streams, in their order.
+    /// Returns the views of `rows`, in the same order.
     pub fn of_all(&self, parts: &Parts, rows: &[Arc<StreamRow>]) -> Vec<Arc<StreamView>> {
         let mut leaders = Leaders::new(parts);
         rows.iter().map(|row| self.look_up(row, &mut leaders)).collect()
@@ -78,10 +78,10 @@ pub(super) fn writers(parts: &Parts) -> Vec<Writer> {
     writers
 }
 
-/// Who leads this region's shards, each looked up once.
+/// Looks up the leaders of this region's shards, once per shard.
 struct Leaders<'a> {
     parts: &'a Parts,
-    /// Nodes that take clients of Kafka, once anything is looked up.
+    /// The nodes with a Kafka listener, loaded on first use.
     brokers: OnceCell<BTreeMap<NodeId, String>>,
     known: BTreeMap<ShardId, Option<NodeId>>,
 }
@@ -96,7 +96,7 @@ impl<'a> Leaders<'a> {
         let takes = |node: &NodeId| brokers.get_or_init(|| parts.region.kafka_addresses()).contains_key(node);
         *known.entry(shard).or_insert_with(|| match parts.region.route(shard) {
             Route::There(node) if takes(&node) => Some(node),
-            // What comes here for a node that clients do not reach is passed on.
+            // If the leader has no Kafka listener, this node advertises itself and forwards the requests.
             Route::Here(_) | Route::There(_) => Some(parts.me.node),
             Route::Nowhere => None,
         })

@@ -1,8 +1,10 @@
-//! The admin listener: health, readiness, metrics, the switches that tests are allowed, and the console. Where other machines reach it and
-//! the node wants to know who calls, metrics take an API key; the console has its own login.
+//! The admin listener: health and readiness checks, metrics, test switches and the console.
 //!
-//! Starts: with the node, which is alive from then on, and ready once it serves clients. Ends: when the node has drained. An error:
-//! the listener failed; the node ends, as nobody could see how it is.
+//! If the listener is on a non-loopback address and authentication is required, metrics need an API key. The console
+//! has its own login.
+//!
+//! The listener runs from startup until the node has drained, and reports ready once the node serves clients. If it
+//! fails the node stops, because it could no longer be monitored.
 
 use std::io;
 use std::net::SocketAddr;
@@ -45,7 +47,7 @@ use crate::connection_limit::{Accepted, Activity, InUse, limited};
 use crate::tls::NodeTls;
 use crate::{descriptors, process};
 
-/// Serves operators until `close`.
+/// Serves the admin listener until `close` is cancelled.
 pub(super) fn serve(
     listener: TcpListener,
     node: &Node,
@@ -147,7 +149,7 @@ impl http_body::Body for TrackedBody {
     }
 }
 
-/// What the listener shows of the node itself.
+/// State of the admin listener's handlers.
 #[derive(Clone)]
 struct Admin {
     serving: Serving,
@@ -156,11 +158,9 @@ struct Admin {
     catalog: CatalogHandle,
     clock: Arc<dyn Clock>,
     tls: NodeTls,
-    /// The node's folder.
     data: PathBuf,
-    /// Whether Raft may be stopped alone.
+    /// Whether `/raft/stop` and `/raft/start` are enabled.
     test_switch: bool,
-    /// Whether callers must say who they are.
     authentication: bool,
 }
 
@@ -178,7 +178,7 @@ impl Admin {
     }
 }
 
-/// Lets in whoever shows an API key that may see the cluster, or operate it where something is to be done.
+/// Requires an API key with the view permission, or the operate permission for requests that change state.
 async fn known_only(State(admin): State<Admin>, request: Request, next: Next) -> Response {
     let permission = if request.method().is_safe() { Permission::View } else { Permission::Operate };
     let state = admin.catalog.state();
@@ -200,7 +200,7 @@ async fn known_only(State(admin): State<Admin>, request: Request, next: Next) ->
         Reason::PermissionDenied => StatusCode::FORBIDDEN,
         _ => StatusCode::UNAUTHORIZED,
     };
-    // Clients' certificates are for the client listener.
+    // The default message mentions client certificates, which only the client listener accepts.
     let message = if request.headers().contains_key(header::AUTHORIZATION) {
         error.message
     } else {
@@ -226,7 +226,7 @@ async fn metrics(State(admin): State<Admin>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, kind)], metrics_text(serving, metrics, tls, data).await)
 }
 
-/// What `/metrics` shows, as it is now.
+/// Collects and encodes the current metrics.
 pub(super) async fn metrics_text(serving: &Serving, metrics: &Metrics, tls: &NodeTls, data: &Path) -> String {
     tls.collect(metrics);
     process::collect(metrics, data);
@@ -253,7 +253,7 @@ async fn raft_start(State(admin): State<Admin>) -> impl IntoResponse {
     }
 }
 
-/// Shows what memory is bounded by, whenever nodes come or go.
+/// Updates the memory bound metric whenever nodes join or leave.
 pub(super) async fn show_memory_bound(
     config: NodeConfig,
     region: Region,

@@ -1,7 +1,7 @@
-//! The console on the admin listener: its pages, the sessions of those who log in, and their calls.
+//! Serves the web console on the admin listener: pages, login sessions and gRPC-Web calls.
 //!
-//! Starts: with the listener. Pages are there from then on, and calls are answered once the node serves clients. Ends: with the listener,
-//! and all sessions with it.
+//! Pages are available as soon as the listener starts, and calls once the node serves clients. Sessions are lost when
+//! the listener stops.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,16 +31,16 @@ use crate::config::{ConsoleSection, NodeConfig};
 
 const SESSION: &str = "/session";
 const SESSION_COOKIE: &str = "meridian-session";
-/// A cookie with this before its name is for this host alone, and never sent in plain text.
+/// Browsers restrict a cookie with this prefix to one host, and never send it in plaintext.
 const ENCRYPTED: &str = "__Host-";
 const NO_COOKIES: &str = "this page was loaded from another machine without TLS, so the session could be intercepted; give the \
  admin listener a certificate (`tls.admin_cert`), or connect through an SSH tunnel to 127.0.0.1";
 
-/// Where a connection comes from.
+/// The client's socket address.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CameFrom(pub SocketAddr);
 
-/// See the module.
+/// State of the console's handlers.
 #[derive(Clone)]
 pub(super) struct Console(Arc<Shared>);
 
@@ -70,7 +70,7 @@ impl Console {
         }))
     }
 
-    /// Answers whatever the listener serves nothing else for.
+    /// The console's routes, which also handle every path that no other admin route matches.
     pub fn router(self) -> Router {
         Router::new()
             .route(SESSION, get(who).post(log_in).delete(log_out))
@@ -84,14 +84,14 @@ impl Console {
     }
 }
 
-/// The names that a node is known by.
+/// The node's advertised host names, plus `console.hosts`.
 fn hosts(config: &NodeConfig) -> Vec<String> {
     let (peer, client) = config.own_addresses();
     let advertised = [peer, client].into_iter().filter_map(|url| endpoint(&url).ok());
     advertised.chain(config.console.hosts.clone()).map(|host| host.to_ascii_lowercase()).collect()
 }
 
-/// What a request shows of a session.
+/// Extracts the session token from the request's cookies.
 fn token(headers: &HeaderMap) -> Option<SessionToken> {
     let is_local = headers.get(HOST).and_then(|host| host.to_str().ok()).is_some_and(is_loopback);
     let lines = headers.get_all(COOKIE).into_iter().filter_map(|line| line.to_str().ok());
@@ -104,7 +104,7 @@ fn token(headers: &HeaderMap) -> Option<SessionToken> {
     lines.flat_map(|line| line.split(';')).find_map(named)
 }
 
-/// The cookie that holds a session; none: it would not be safe.
+/// Builds the session's `Set-Cookie` value, or `None` if the connection is not safe for cookies.
 fn cookie(headers: &HeaderMap, value: &str) -> Option<String> {
     let (before, after) = match Cookies::of(headers) {
         Cookies::Encrypted => (ENCRYPTED, "; Secure"),
@@ -122,7 +122,7 @@ fn refused(status: StatusCode, message: impl Into<String>) -> Response {
     said(status, json!({ "message": message.into() }))
 }
 
-/// Lets in what the console's own pages send, and what is no browser.
+/// Allows only requests from the console's own pages and from non-browser clients.
 async fn own_requests_only(
     State(console): State<Console>,
     ConnectInfo(CameFrom(from)): ConnectInfo<CameFrom>,
@@ -139,7 +139,7 @@ async fn own_requests_only(
     }
 }
 
-/// Who is logged in, and where.
+/// Returns the logged-in principal and the cluster's environment name.
 async fn who(State(console): State<Console>, headers: HeaderMap) -> Response {
     let (state, now) = (console.0.catalog.state(), console.0.clock.now());
     let known = console.session(&headers).and_then(|session| {
@@ -197,7 +197,7 @@ async fn log_out(State(console): State<Console>, headers: HeaderMap) -> Response
     (StatusCode::NO_CONTENT, gone, ()).into_response()
 }
 
-/// A page, or the answer to a call.
+/// Serves a page or handles a gRPC-Web call.
 async fn answer(
     State(console): State<Console>,
     ConnectInfo(CameFrom(from)): ConnectInfo<CameFrom>,

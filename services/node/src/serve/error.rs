@@ -1,4 +1,4 @@
-//! Why a node does not run.
+//! The error type for running a node.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -14,72 +14,61 @@ use meridian_types::Origin;
 use crate::descriptors::DescriptorsError;
 use crate::folder::FolderError;
 
-/// Why a node does not run.
+/// An error that prevents a node from starting, or that stops it.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// Its data folder.
+    /// The data directory is unusable.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// Its boot counter.
     #[error("cannot update the boot counter: {0}")]
     Boot(#[from] IdentityError),
-    /// A port.
+    /// A listener cannot bind to its address.
     #[error(
         "cannot bind the {listener} listener to {address}: {source}; {}, or change `listen.{listener}`",
         if source.kind() == ErrorKind::AddrNotAvailable { "assign the address to this machine" } else { "stop the process that uses this address" }
     )]
     Listen {
-        /// Which listener.
         listener: &'static str,
-        /// Where.
         address: SocketAddr,
-        /// Why.
         source: std::io::Error,
     },
-    /// The certificate of a listener.
     #[error("cannot load the certificate of the {listener} listener: {source}")]
     Tls {
-        /// Which listener.
         listener: &'static str,
-        /// Why.
         source: TlsError,
     },
-    /// Too few files may be open.
+    /// The open file limit is too low.
     #[error(transparent)]
     Descriptors(#[from] DescriptorsError),
-    /// The catalog's Raft group, or the placement's.
+    /// The catalog's or the placement's Raft group failed to start.
     #[error("cannot start a Raft group: {0}")]
     Raft(#[from] StartError),
-    /// The cluster does not let it in.
+    /// The node cannot bootstrap, join or remain in its cluster.
     #[error(transparent)]
     Founding(#[from] FoundingError),
-    /// The volume.
     #[error("cannot open the volume: {0}")]
     Volume(#[from] VolumeError),
-    /// The index's files.
+    /// The index's key-value store cannot be opened.
     #[error("cannot open the index: {0}")]
     IndexFiles(#[from] KvError),
-    /// The index.
     #[error("cannot open the index: {0}")]
     Index(#[from] IndexError),
-    /// The shards.
     #[error("cannot open the shards: {0}")]
     Shards(#[from] OpenError),
-    /// The operating system.
+    /// An operating system call failed.
     #[error("{what}: {source}")]
     System {
-        /// What failed.
+        /// The operation that failed.
         what: &'static str,
-        /// Why.
         source: std::io::Error,
     },
-    /// The region goes on under another incarnation: what this process writes is over, and the next start writes as that.
+    /// The region was restored under a new incarnation. The node must restart to write under it.
     #[error("the region was restored and has a new incarnation, {now}; restart this node")]
     Restored {
-        /// What the region writes as.
+        /// The region's new origin.
         now: Origin,
     },
-    /// A listener ended by itself.
+    /// A listener stopped unexpectedly.
     #[error("a listener failed: {0}")]
     Server(String),
 }

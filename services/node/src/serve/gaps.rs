@@ -1,7 +1,7 @@
-//! What this region went on without, in a file of the data folder: it outlives the index, which is derived.
+//! Persists the region's list of gaps in its own file, so that it survives a rebuild of the index.
 //!
-//! Starts: nothing. It is read before the links bring anything, and written with each gap. An error: the list is in memory alone, and the
-//! region's other nodes have it.
+//! The file is read before the links start and rewritten for each new gap. I/O errors are only logged: the list stays
+//! in memory, and the region's other nodes also have it.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +11,7 @@ use meridian_region::GapBoard;
 
 const FILE: &str = "gaps";
 
-/// Has the list begin with what is there.
+/// Loads the saved gaps into `gaps`, and registers the callback that saves changes.
 pub(super) fn open(gaps: &GapBoard, folder: &Path) {
     let path = folder.join(FILE);
     let saved = match std::fs::read(&path) {

@@ -1,8 +1,8 @@
-//! The gateway: the client listener, that for clients of Kafka, and what a node does for its clients beside their requests.
+//! Runs the gateway: the client and Kafka listeners, and their background tasks.
 //!
-//! Starts: the listeners, which refuse publishes until the node leads or follows its shards, and reads until it is known to find
-//! nobody who does; then whatever comes. Ends: first of all. What is new is refused, what is under way has five seconds. An
-//! error: a listener failed; the node ends.
+//! Publishes are rejected until the node leads or follows its shards. Reads are rejected until then too, or until it
+//! has given up waiting for their leaders. This component stops first: it rejects new requests and gives in-flight ones
+//! five seconds. If a listener fails, the node stops.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -41,17 +41,16 @@ use super::{Node, Serving};
 use crate::config::{ConsoleSection, WhenFull};
 use crate::owner_key;
 
-/// Requests of one connection that may be under way at once.
 const CLIENT_REQUESTS: u32 = 256;
-/// The longest HTTP/2 frame that a node takes of a client: most batches come in one, and are read by one or two system calls,
-/// where frames of 16 KiB, the default, take a call each. What a node holds of a connection beside its window grows with it.
+/// Maximum HTTP/2 frame size accepted from clients. Most batches fit in one frame and need one or two system calls,
+/// instead of one per default 16 KiB frame. Larger frames increase the memory per connection.
 const CLIENT_FRAME: u32 = 128 * 1024;
-/// A node that has not found the leaders of its shards by then serves readers from what it holds. Before, they had better ask a
-/// node that has: most starts take less.
+/// Time after which a node that has not found its shards' leaders serves reads from local data. Until then, readers are
+/// better served by another node. Most starts take less.
 const READ_ALONE_AFTER: Duration = Duration::from_secs(5);
-/// How long a node that is about to serve waits for the catalog to take up an owner's key.
+/// How long startup waits for the catalog to register a pending owner key.
 const OWNER_WITHIN: Duration = Duration::from_secs(5);
-/// How long a node that stops waits for what is under way.
+/// How long a stopping node waits for in-flight requests.
 const DRAIN_WITHIN: Duration = Duration::from_secs(5);
 
 /// Builds the API services. The returned handle leads to all of them.
@@ -89,30 +88,30 @@ pub(super) fn services(node: &Node, host: &Arc<ShardHost>, links: &Arc<Links>, s
     Admin::new(groups, Billing::new(UsageMeter::new(gateway)))
 }
 
-/// What the cluster is called, if it is called something.
+/// The environment label for the console, if one is configured.
 fn environment(console: &ConsoleSection) -> Option<Environment> {
     let (name, colour) = (console.environment.clone(), console.colour.clone());
     (!name.is_empty()).then_some(Environment { name, colour })
 }
 
-/// The listeners for clients, and what goes on beside them.
+/// The running client and Kafka listeners, and the gateway's background tasks.
 pub(super) struct Clients {
     admin: Admin,
     browsers: BrowserCalls,
     health: Health,
     server: JoinHandle<Result<(), Infallible>>,
     kafka: JoinHandle<Result<(), Infallible>>,
-    /// Cancelled once clients of Kafka are let in.
+    /// Cancelled to let the Kafka listener start serving.
     open: CancellationToken,
     close: CancellationToken,
     _beside: JoinSet<()>,
 }
 
 impl Clients {
-    /// Starts to listen.
+    /// Starts the listeners and the background tasks.
     ///
     /// # Errors
-    /// A build that is broken.
+    /// The gRPC routes cannot be built, which indicates a broken build.
     pub async fn start(node: &Node, admin: Admin, listeners: ForClients) -> Result<Self, ServeError> {
         let mut beside = JoinSet::new();
         let (gateway, groups, billing) = (admin.gateway(), admin.groups(), admin.billing());
@@ -155,12 +154,12 @@ impl Clients {
         Ok(Self { admin, browsers, health, server, kafka, open, close, _beside: beside })
     }
 
-    /// The same services, for browsers.
+    /// The gateway's services, for gRPC-Web calls from browsers.
     pub fn browsers(&self) -> BrowserCalls {
         self.browsers.clone()
     }
 
-    /// Serves clients, as far as the node's shards let it, until a listener ends.
+    /// Marks the gateway as ready once the shards are, and runs until a listener fails.
     pub async fn serve(&mut self, node: &Node, host: &ShardHost) -> ServeError {
         let Self { admin, health, server, kafka, open, .. } = self;
         let gateway = admin.gateway();
@@ -176,7 +175,8 @@ impl Clients {
                 );
                 ready.await;
             }
-            // Before clients come: the first one may be the first owner, and its key is to be for SCRAM too.
+            // Register the owner key before serving. The first client may be the owner, and may authenticate with
+            // SCRAM.
             let wants_scram = node.config.auth.required && node.config.listen.kafka.is_some();
             let first_owner = async {
                 if wants_scram && owner_key::is_waiting(&node.config) {
@@ -203,7 +203,7 @@ impl Clients {
         }
     }
 
-    /// Refuses what is new, and waits for what is under way.
+    /// Rejects new requests and waits for in-flight ones.
     pub async fn drain(mut self) {
         self.health.set_serving(false).await;
         self.admin.drain();
@@ -214,7 +214,7 @@ impl Clients {
     }
 }
 
-/// Waits for a listener that is told to close.
+/// Waits for a closing listener, and aborts it after [`DRAIN_TIMEOUT`].
 async fn end(listener: &mut JoinHandle<Result<(), Infallible>>) {
     if !listener.is_finished() && tokio::time::timeout(DRAIN_WITHIN, &mut *listener).await.is_err() {
         listener.abort();

@@ -1,9 +1,10 @@
-//! The Raft groups: the catalog's, of all nodes, and the placement's, of this region's.
+//! Runs the node's two Raft groups: the cluster-wide catalog and the region's placement.
 //!
-//! Starts: both groups, each on a runtime of its own, and what keeps them true: channels that follow the nodes' addresses, their
-//! members, and the restore of a region that lost its majority. Ends: last of all, as everything else reads them. An error: a
-//! group's log cannot be opened, or the cluster does not let this node in; it serves nothing then. When a log's disk fails later the
-//! process ends at once.
+//! Each group has its own runtime. Background tasks track node addresses, maintain membership and restore a region that
+//! lost its majority. The groups stop last, because everything else reads them.
+//!
+//! The node serves nothing if a log cannot be opened or the cluster rejects the node. A later disk failure aborts the
+//! process.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,10 +31,10 @@ use crate::folder::Folder;
 use crate::peer_dialer::PeerDialer;
 use crate::tls::NodeTls;
 
-/// How long another node is tried on behalf of a client: a lost packet, and the way there and back.
+/// Connect timeout for requests that a client waits for. It allows for one lost packet and a round trip.
 const REACH_WITHIN: Duration = Duration::from_secs(2);
 
-/// Both of them.
+/// The catalog and placement Raft groups, and their background tasks.
 pub(super) struct Groups {
     catalog: CatalogGroup,
     placement: PlacementGroup,
@@ -41,11 +42,11 @@ pub(super) struct Groups {
 }
 
 impl Groups {
-    /// Starts the groups of a node that has begun its next boot. Gives what its other roles know of it, and the agent by which its
-    /// shards will hear of placement.
+    /// Starts both groups, after the boot counter has been advanced. Also returns the node's shared state and the agent
+    /// that applies placement decisions to the shards.
     ///
     /// # Errors
-    /// A log that is another node's, or cannot be read.
+    /// A Raft log is unreadable or belongs to another node.
     pub async fn start(
         config: NodeConfig,
         mut me: NodeIdentity,
@@ -53,15 +54,16 @@ impl Groups {
         tls: NodeTls,
         clock: Arc<dyn Clock>,
     ) -> Result<(Self, Node, Agent), ServeError> {
-        // Raft makes its channels from these on its own runtime, and so they stay there: nothing else may make one first.
+        // A channel stays on the runtime that created it, so Raft must be the first to create channels from this
+        // dialer.
         let links = PeerDialer::new(&config, &me, tls.peers());
         let on_fatal: OnFatal = Arc::new(|what| fatal(what));
         let group =
             CatalogGroup::start(raft_config(&config, &me, folder), links.clone(), on_fatal.clone()).await?;
         let catalog = group.handle();
-        // Channels of its own: what is urgent here does not wait behind the catalog.
+        // Placement has its own channels, so that its urgent messages do not queue behind the catalog's.
         let near = PeerDialer::new(&config, &me, tls.peers());
-        // And what readers wait for does not stand before either. Greetings go here too.
+        // Reads have their own channels too, so that they delay neither group. Greetings also use these.
         let reads = PeerDialer::within(&config, &me, tls.peers(), REACH_WITHIN);
         let home = home_of(&config, &catalog.state());
         me.incarnation = home.incarnation;
@@ -69,7 +71,7 @@ impl Groups {
         let placement = match PlacementGroup::start(placement_config, near.clone(), on_fatal).await {
             Ok(placement) => placement,
             Err(error) => {
-                // RocksDB aborts a process that ends while its files are open.
+                // RocksDB aborts a process that exits with its files open.
                 group.close().await;
                 return Err(error.into());
             }
@@ -117,15 +119,15 @@ impl Groups {
         Ok((Self { catalog: group, placement, keeping }, node, agent))
     }
 
-    /// What answers the other nodes of both groups.
+    /// The gRPC servers for both groups' Raft traffic.
     pub fn servers(&self) -> RaftServers {
         RaftServers::new(self.catalog.server(), Some(self.placement.server()))
     }
 
-    /// Waits until this node is part of its founded cluster and region, and keeps the groups' members from now on.
+    /// Starts the membership tasks, and waits until this node has joined its cluster and region.
     ///
     /// # Errors
-    /// It will never be let in as it is.
+    /// The node is permanently rejected in its current state.
     pub async fn join(&mut self, node: &Node, waiting: &WaitReason) -> Result<(), FoundingError> {
         let (region, catalog, clock) = (&node.me.region, &node.catalog, &node.clock);
         let placement = self.placement.handle();
@@ -154,19 +156,19 @@ impl Groups {
         Ok(())
     }
 
-    /// Keeps their members no more. They go on answering until they are closed.
+    /// Stops the background tasks. The groups keep responding until they are closed.
     pub async fn leave_members(&mut self) {
         self.keeping.shutdown().await;
     }
 
-    /// Closes their logs.
+    /// Closes both groups' logs.
     pub async fn close(self) {
         self.placement.close().await;
         self.catalog.close().await;
     }
 }
 
-/// Waits until this node is removed, or meets an earlier founding of its cluster.
+/// Waits until this node is removed, or discovers an earlier bootstrap of its cluster.
 pub(super) async fn excluded(node: &Node) -> FoundingError {
     until_excluded(&node.me, &node.catalog, &greeted(node)).await
 }
@@ -194,7 +196,8 @@ fn placement_config(config: &NodeConfig, me: &NodeIdentity, folder: &Folder) -> 
     }
 }
 
-/// What this process writes as: its region's incarnation as it starts. Another one is another process's.
+/// The origin under which this process writes: its region's incarnation at startup. A new incarnation requires a
+/// restart.
 fn home_of(config: &NodeConfig, state: &Catalog) -> Origin {
     let known = state.region_named(&config.node.region).map(|region| region.origin());
     let first = || config.region_named(&config.node.region).map(|region| Origin::first(region.id));

@@ -1,7 +1,7 @@
-//! The Kafka listener, where the node has one.
+//! Runs the optional Kafka listener, with the certificates and limits of the client listener.
 //!
-//! Starts: once the node serves anything, on the certificates and within the limits of the client listener. Who comes earlier waits: admin clients
-//! of Kafka do not ask twice. Ends: with that listener, once what is under way is answered. An error: it failed; the node ends.
+//! Connections that arrive before the node serves are left waiting, because Kafka admin clients do not retry. The
+//! listener stops with the client listener, after completing in-flight requests. If it fails, the node stops.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -19,10 +19,10 @@ use tonic::service::Routes;
 use super::Node;
 use crate::kafka::{NodeBus, Parts};
 
-/// How long a client may ask nothing: as long as Kafka's own brokers let it, which clients rely on.
+/// Matches the idle timeout of Kafka's own brokers, which clients rely on.
 const IDLE: Duration = Duration::from_secs(600);
 
-/// Serves clients of Kafka from `open` until `close`.
+/// Serves Kafka clients from when `open` is cancelled until `close` is cancelled.
 pub(super) fn serve(
     node: &Node,
     listeners: Vec<TcpListener>,

@@ -1,4 +1,4 @@
-//! The node's addresses: taken before anything else starts, so that a node which cannot be reached does nothing.
+//! Binds the node's listeners before anything else starts, so that an unreachable node has no side effects.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,29 +12,29 @@ use crate::config::NodeConfig;
 use crate::peer_dialer::with_causes;
 use meridian_wan::socket_buffers::widen_sending;
 
-/// How long a node waits for an address of its own to be there, and how often it looks.
+/// How long to wait for a listen address to be assigned to this machine.
 const ADDRESS_WITHIN: Duration = Duration::from_secs(15);
 const LISTEN_AGAIN: Duration = Duration::from_millis(250);
 
-/// Bound, and not served yet.
+/// Listeners that are bound but not yet served.
 pub(super) struct Listeners {
     pub clients: ForClients,
     pub peer: TcpListener,
     pub admin: TcpListener,
 }
 
-/// Those at which clients come.
+/// The listeners for gRPC and Kafka clients.
 pub(super) struct ForClients {
     pub client: TcpListener,
-    /// Empty: clients of Kafka are not listened for.
+    /// Empty if the Kafka listener is disabled.
     pub kafka: Vec<TcpListener>,
 }
 
 impl Listeners {
-    /// Takes the configured addresses.
+    /// Binds the configured addresses.
     ///
     /// # Errors
-    /// Somebody else has one, or this machine does not.
+    /// An address is in use or is not assigned to this machine.
     pub async fn bind(config: &NodeConfig) -> Result<Self, ServeError> {
         let client = listen("client", config.listen.client).await?;
         let peer = listen("peer", config.listen.peer).await?;
@@ -49,14 +49,15 @@ impl Listeners {
     }
 }
 
-/// The same port of ::1, for a listener that is reached at 127.0.0.1: some clients of Kafka take `localhost` for the first alone.
+/// Also binds ::1 for a listener that is reachable at 127.0.0.1, because some Kafka clients resolve `localhost` only to
+/// ::1.
 async fn other_localhost(address: SocketAddr) -> Option<TcpListener> {
     if ![Ipv4Addr::LOCALHOST, Ipv4Addr::UNSPECIFIED].iter().any(|ip| address.ip() == *ip) {
         return None;
     }
     let other = SocketAddr::from((Ipv6Addr::LOCALHOST, address.port()));
     let bound = TcpListener::bind(other).await;
-    // Any other error: this machine has no IPv6, and its clients try none.
+    // Any other error means that the machine has no IPv6, so its clients will not try it.
     if bound.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
         tracing::warn!(%other, "another process listens on this address, so Kafka clients that connect to localhost may reach \
          the wrong process; configure those clients with 127.0.0.1");
@@ -64,7 +65,7 @@ async fn other_localhost(address: SocketAddr) -> Option<TcpListener> {
     bound.ok()
 }
 
-/// An address may come late, as when a machine boots.
+/// Binds `address`, and retries while it is not yet assigned, as can happen during boot.
 async fn listen(listener: &'static str, address: SocketAddr) -> Result<TcpListener, ServeError> {
     let begun = Instant::now();
     let mut said = false;
@@ -81,7 +82,7 @@ async fn listen(listener: &'static str, address: SocketAddr) -> Result<TcpListen
     }
 }
 
-/// Waits for the end of a listener's task, which nobody asked for.
+/// Waits for a listener's task to exit unexpectedly, and returns that as an error.
 pub(super) async fn ended<T, E: std::error::Error>(
     listener: &'static str,
     task: &mut JoinHandle<Result<T, E>>,

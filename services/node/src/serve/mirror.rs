@@ -1,8 +1,10 @@
-//! Mirroring: what other regions write is copied here, and what is damaged here is repaired from other copies.
+//! Runs the links that mirror other regions' events, and the repair of damaged local data.
 //!
-//! Starts: a link to each other region, and another when the catalog names a new one; the repairs. Ends: once clients are served no
-//! more, before the shards do. An error: a shard for what another region writes cannot be opened here; the node ends.
-//! Links that break, stall or meet another history are no errors: they are shown, and go on as soon as they can.
+//! There is one link per other region, including regions added later. Links and repairs stop after the client listeners
+//! and before the shards.
+//!
+//! The node stops if a mirror shard cannot be opened. A link that breaks, stalls or finds a divergent history is only
+//! reported, and resumes as soon as it can.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -23,10 +25,10 @@ pub(super) struct Mirror {
 }
 
 impl Mirror {
-    /// Starts both.
+    /// Starts the links and the repair task.
     ///
     /// # Errors
-    /// See the module.
+    /// A mirror shard cannot be opened.
     pub fn start(node: &Node, host: &Arc<ShardHost>) -> Result<Self, ServeError> {
         let link_config = LinkConfig {
             credit_bytes: node.config.limits.link_credit_bytes.0,
@@ -60,10 +62,10 @@ impl Mirror {
         Ok(Self { links, repairing })
     }
 
-    /// Carries what is new in the catalog, for ever.
+    /// Starts mirroring new regions and shards as they appear in the catalog. Returns only on error.
     ///
     /// # Errors
-    /// As [`Mirror::start`].
+    /// See [`Mirror::start`].
     pub async fn follow_catalog(&self, node: &Node, host: &ShardHost) -> Result<Infallible, ServeError> {
         let mut changed = node.catalog.changed();
         while changed.changed().await.is_ok() {
@@ -72,14 +74,15 @@ impl Mirror {
         std::future::pending().await
     }
 
-    /// Ends both.
+    /// Stops the links and the repair task.
     pub fn stop(mut self) {
         self.links.stop();
         self.repairing.abort_all();
     }
 }
 
-/// Each link carries what its region writes, and every past incarnation's shards: any region may have most of those.
+/// Assigns each link its region's current shards, and the shards of all past incarnations, because any region may have
+/// the longest copy of those.
 fn carry_all(node: &Node, host: &ShardHost, links: &Links) -> Result<(), ServeError> {
     let state = node.catalog.state();
     for region in state.regions().filter(|region| region.name != node.me.region) {

@@ -1,10 +1,10 @@
-//! The peer listener: what other nodes ask of this one.
+//! The peer listener, which serves requests from other nodes.
 //!
-//! Starts: before the node is part of a cluster, as no cluster is founded without Raft and greetings. What needs shards or the
-//! gateway is refused until they are there. Ends: when the node has drained, at once. An error: the listener failed; the node ends,
-//! as others can no longer reach it.
+//! It starts before the node joins a cluster, because bootstrapping needs Raft and greetings. Requests that need the
+//! shards or the gateway are rejected until those exist. It stops as soon as the node has drained. If it fails the node
+//! stops, because peers could no longer reach it.
 //!
-//! Each connection is known by its certificate, where the node has one: what greets over it must be that node.
+//! With TLS, a greeting must come from the node that the connection's certificate identifies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ use crate::peer_stream::PeerStream;
 
 /// A link's message holds a chunk of frames, or one frame as large as a batch.
 const PEER_MESSAGE: usize = 32 * 1024 * 1024;
-/// Beside those of subscriptions.
+/// HTTP/2 streams allowed per connection, in addition to those for subscriptions.
 const PEER_STREAMS: usize = 1024;
 
 /// Serves other nodes until `close`.
@@ -77,7 +77,7 @@ pub(super) fn serve(
     )
 }
 
-/// What another node may have open on a connection: each subscription there watches lanes and reads one.
+/// Maximum concurrent streams on a peer connection. Each remote subscription uses one to watch lanes and one to read.
 fn peer_streams(config: &NodeConfig) -> u32 {
     let streams = config.limits.subscribers.saturating_mul(2).saturating_add(PEER_STREAMS);
     u32::try_from(streams).unwrap_or(u32::MAX)

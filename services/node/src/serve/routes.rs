@@ -1,4 +1,4 @@
-//! The services of the client listener.
+//! Assembles the gRPC services of the client listener.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -28,7 +28,7 @@ use meridian_groups::queue_service::Queues;
 use meridian_metering::billing::billing_service::BillingApi;
 use meridian_transport::call_limits::MESSAGE_BYTES;
 
-/// Names for health checks; the first is the whole server.
+/// Service names for health checks. The empty name stands for the whole server.
 const SERVICES: [&str; 12] = [
     "",
     v1::event_service_server::SERVICE_NAME,
@@ -57,10 +57,10 @@ impl Health {
     }
 }
 
-/// All services of the client listener, with reflection and health. Health says NOT_SERVING until told otherwise.
+/// Builds all services of the client listener, including reflection and health. Health starts as NOT_SERVING.
 ///
 /// # Errors
-/// The descriptors cannot be read: a build that is broken.
+/// Fails if the embedded descriptors cannot be decoded, which indicates a broken build.
 pub async fn routes(admin: &Admin) -> Result<(Routes, Health), tonic_reflection::server::Error> {
     let (health, health_service) = tonic_health::server::health_reporter();
     let health = Health(health);
@@ -69,7 +69,7 @@ pub async fn routes(admin: &Admin) -> Result<(Routes, Health), tonic_reflection:
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(CLIENT_DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-            // Otherwise each of its two versions would list only itself.
+            // Otherwise each of the two reflection versions would list only itself.
             .include_reflection_service(false)
             .register_encoded_file_descriptor_set(tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET)

@@ -13,7 +13,8 @@ use crate::folder::Folder;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Runs `node` on a new runtime with `workers` threads (0: one per CPU), then drops all its tasks and releases the folder. Blocks.
+/// Runs `node` on a new runtime with `workers` threads (0 means one per CPU), then drops all its tasks and releases the
+/// data directory. Blocks the calling thread.
 pub(super) fn run(
     workers: usize,
     folder: Folder,

@@ -1,9 +1,10 @@
-//! Storage: the volume with its writer, the index, and the shards on them.
+//! Opens and closes the node's storage: the volume and its writer, the index, and the shards.
 //!
-//! Starts: the volume's recovery; the writer's thread; a task for each shard; one that flushes the index. Ends: after everything
-//! that reads or publishes, the shards first, then the writer, and only then the files close: RocksDB aborts a process that ends
-//! while its files are open. An error: the volume or the index cannot be opened or read, and the node does not start. When the
-//! disk fails later the process ends at once, as what it holds in memory may not be what is stored.
+//! Storage stops after everything that reads or publishes: first the shards, then the writer, then the files. RocksDB
+//! aborts a process that exits with its files open.
+//!
+//! The node does not start if the volume or index cannot be read. A later disk failure aborts the process, because its
+//! memory may no longer match the disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use crate::config::{NodeConfig, WhenFull};
 use crate::fatal::fatal;
 use crate::folder::Folder;
 
-/// Open, and served by nobody yet.
+/// The node's open storage and its background tasks.
 pub(super) struct Storage {
     pub host: Arc<ShardHost>,
     writer: WriterHandle,
@@ -37,10 +38,10 @@ pub(super) struct Storage {
 }
 
 impl Storage {
-    /// Recovers what the folder holds.
+    /// Recovers the volume and opens the index and the shards.
     ///
     /// # Errors
-    /// See the module.
+    /// The volume, the index or a shard cannot be opened or read.
     pub fn open(node: &Node, folder: &Folder) -> Result<Self, ServeError> {
         let state = node.catalog.state();
         let region = state.region_named(&node.me.region).cloned();
@@ -141,7 +142,8 @@ impl Storage {
         flushing.spawn({
             let (host, catalog) = (host.clone(), node.catalog.clone());
             async move {
-                // What somebody has trimmed is given to no reader a moment later. Nor after a start: a new index has it all again.
+                // Apply trims promptly so that readers stop seeing trimmed events. Also apply them at startup, because
+                // a rebuilt index contains those events again.
                 let (mut changed, mut before) = (catalog.changed(), catalog.state());
                 host.drop_now();
                 while changed.changed().await.is_ok() {
@@ -156,7 +158,7 @@ impl Storage {
         Ok(Self { host, writer, thread, flushing })
     }
 
-    /// Ends the shards, and waits until all that they wrote is on the disk.
+    /// Stops the shards and waits until all their writes are on disk.
     pub async fn close(mut self) {
         self.flushing.abort_all();
         self.host.close().await;
@@ -201,7 +203,7 @@ fn log_recovery(recovered: &Recovered) {
     }
 }
 
-/// Small rounds are written by the threads that answer for them: see [`WriterHandle::set_inline_writer`].
+/// Spawns a task that writes small rounds directly on the runtime's threads. See [`WriterHandle::set_inline_writer`].
 fn write_small_rounds_here(writer: &WriterHandle) {
     let called = Arc::new(Notify::new());
     writer.set_inline_writer({
@@ -212,7 +214,7 @@ fn write_small_rounds_here(writer: &WriterHandle) {
     tokio::spawn(async move {
         loop {
             called.notified().await;
-            // Whatever else can go on goes first, so that what comes of it is in the same round.
+            // Let other ready tasks run first, so that their writes join the same round.
             tokio::task::yield_now().await;
             if !writer.write_here() {
                 return;

@@ -1,4 +1,4 @@
-//! What the gateway is told of the node around it.
+//! Provides the gateway with information about the node's process, configuration and disk.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -21,10 +21,10 @@ use crate::folder::Layout;
 use crate::tls::NodeTls;
 use crate::{machine_memory, process, recent_trouble};
 
-/// In these `st_blocks` counts, whatever the file system's are.
+/// The unit of `st_blocks`, regardless of the file system's block size.
 const BLOCK: u64 = 512;
 
-/// See the module.
+/// Implements [`NodeInfo`] for this node.
 pub(super) struct NodeSurroundings {
     started: Timestamp,
     configuration: String,
@@ -53,7 +53,7 @@ impl NodeSurroundings {
         }
     }
 
-    /// Has the disk measured, if it is not known how it does.
+    /// Probes the disk's sync latency if there are too few samples.
     async fn measure(&self) {
         let (syncs, data) = (self.disk_syncs.clone(), self.data.clone());
         let measured = tokio::task::spawn_blocking(move || syncs.measure(&data)).await;
@@ -118,7 +118,7 @@ impl Surroundings for NodeSurroundings {
     }
 }
 
-/// What the files of a folder take. Some may go meanwhile.
+/// Disk space used by the files in `dir`. Files deleted during the scan are skipped.
 fn taken_by(folder: &Path) -> io::Result<u64> {
     let files = std::fs::read_dir(folder)?.filter_map(|file| file.ok()?.metadata().ok());
     Ok(files.map(|file| file.blocks() * BLOCK).sum())

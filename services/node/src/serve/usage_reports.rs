@@ -1,11 +1,12 @@
-//! Reports of usage that no second region had when the node stopped, in a file of the data folder: its next start sends them.
+//! Saves the usage reports that no second region had stored when the node stopped, so that the next start can send
+//! them.
 //!
 //! ```text
 //! "MERUSAGE" | version: u32 | for each report, the oldest first: length: u32 | UsageFrame        (little endian)
 //! ```
 //!
-//! Starts: nothing. An error: that usage is not billed, and reconciliation names the node. Must never change a file that it cannot read:
-//! the release that wrote it may come back.
+//! After an error, that usage is not billed, and reconciliation names the node. An unreadable file is never modified,
+//! because the release that wrote it may be reinstalled.
 
 use std::io;
 use std::path::Path;
@@ -16,7 +17,7 @@ const FILE: &str = "usage-reports";
 const MAGIC: &[u8] = b"MERUSAGE";
 const VERSION: u32 = 1;
 
-/// What was saved; empty: nothing.
+/// Returns the saved reports, which are empty if there is no file.
 pub(super) fn load(folder: &Path) -> io::Result<Vec<u8>> {
     let path = folder.join(FILE);
     let bytes = match std::fs::read(&path) {
@@ -34,7 +35,7 @@ pub(super) fn load(folder: &Path) -> io::Result<Vec<u8>> {
     Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} {why}", path.display())))
 }
 
-/// Takes the place of what was saved. Where there is nothing, there is no file.
+/// Replaces the saved reports, or deletes the file if `reports` is empty.
 pub(super) fn save(folder: &Path, reports: &[u8]) -> io::Result<()> {
     let (path, before) = (folder.join(FILE), load(folder)?);
     if reports.is_empty() {

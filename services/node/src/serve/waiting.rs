@@ -1,7 +1,7 @@
-//! Tells operators and clients what a node waits for before it is part of its cluster.
+//! Tells operators and clients why a node has not yet joined its cluster.
 //!
-//! Starts: with the node. If joining takes long, the client listener answers every call with NOT_READY and the reason; until then clients
-//! wait in its backlog. Ends: when the node has joined, and the gateway takes over the listener. An error is only logged.
+//! Clients first wait in the listener's backlog. If joining takes long, every call fails with NOT_READY and the reason,
+//! until the gateway takes over the listener. Errors are only logged.
 
 use std::convert::Infallible;
 use std::future::{Ready, pending, ready};
@@ -25,10 +25,10 @@ use tonic::body::Body;
 
 use crate::config::NodeConfig;
 
-/// Added to `cluster.founding_delay`, this is how long clients are left waiting. An ordinary start refuses none of them.
+/// Clients wait for this long plus `cluster.founding_delay` before they are rejected. A normal start rejects none.
 const REFUSE_AFTER: Duration = Duration::from_secs(3);
 
-/// What the node waits for, while it does. Clones share the value.
+/// The reason that the node is still waiting to join, if it is. Clones share the value.
 #[derive(Clone, Default)]
 pub(super) struct WaitReason(Arc<RwLock<Option<String>>>);
 
@@ -41,7 +41,7 @@ impl WaitReason {
         *self.0.write() = reason;
     }
 
-    /// Refuses calls at the client listener until the future is dropped, which closes their connections.
+    /// Rejects calls on the client listener until the future is dropped, which closes their connections.
     pub async fn refuse_clients(
         &self,
         listener: &TcpListener,

@@ -1,5 +1,4 @@
-//! The connection to the collector: OTLP over gRPC or HTTP, encrypted by the node's own provider of cryptography where its address says
-//! https://.
+//! Connects to the collector with OTLP over gRPC or HTTP. An `https://` URL uses the node's own TLS provider.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -16,10 +15,10 @@ use tonic::transport::Endpoint;
 
 use crate::config::{OtlpProtocol, TelemetrySection};
 
-/// What sends spans to `address`. Connects when there are some.
+/// Builds an exporter for `address`, which connects lazily.
 ///
 /// # Errors
-/// Certificates that cannot be read, or settings of no use.
+/// The certificates cannot be read, or the settings are invalid.
 pub(super) fn exporter(
     section: &TelemetrySection,
     address: &Uri,
@@ -72,7 +71,7 @@ mod tests {
 
     use super::*;
 
-    /// What a collector with a certificate hears first, if it is `trusted`.
+    /// The first bytes that a TLS collector receives, or `None` if the handshake fails.
     async fn first_words(protocol: OtlpProtocol, trusted: bool) -> Option<String> {
         let folder = tempfile::tempdir().unwrap();
         let hour = || Validity::lasting(Duration::from_secs(3600));

@@ -1,21 +1,21 @@
-//! When it is worth a line that something is lost: at once, and from then on every so often. Pure.
+//! Rate-limits log messages about lost telemetry. The first loss is reported immediately, and later ones periodically.
 
 use std::time::{Duration, Instant};
 
-/// A collector that is down for a day is one story.
+/// Minimum interval between reports, so that a long collector outage does not flood the log.
 const SAY_AGAIN: Duration = Duration::from_secs(600);
 
-/// See the module.
+/// Counts losses and decides when to report them.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
     unsaid: u64,
     said_at: Option<Instant>,
-    /// It was said, and nobody was told that it is over.
+    /// Whether a loss has been reported, but not yet its recovery.
     is_open: bool,
 }
 
 impl Losses {
-    /// So many more are lost. Gives how many to tell of, if it is time.
+    /// Adds `count` losses. Returns the number to report, if a report is due.
     pub fn lost(&mut self, count: u64, now: Instant) -> Option<u64> {
         self.unsaid += count;
         let is_soon = self.said_at.is_some_and(|at| now.saturating_duration_since(at) < SAY_AGAIN);
@@ -26,7 +26,7 @@ impl Losses {
         Some(std::mem::take(&mut self.unsaid))
     }
 
-    /// Nothing is lost any more. Gives how many were since somebody was told, if that is news.
+    /// Records a success. If that ends a reported outage, returns the losses since the last report.
     pub fn over(&mut self) -> Option<u64> {
         std::mem::take(&mut self.is_open).then(|| std::mem::take(&mut self.unsaid))
     }
@@ -48,7 +48,7 @@ mod tests {
         assert_eq!(losses.lost(1, at(600)), Some(600));
         assert_eq!(losses.lost(2, at(601)), None);
         assert_eq!((losses.over(), losses.over()), (Some(2), None));
-        // One that comes and goes is no other story.
+        // A flapping collector causes no additional reports.
         assert_eq!((losses.lost(1, at(602)), losses.over()), (None, None));
         assert_eq!(losses.lost(1, at(1_200)), Some(2));
     }

@@ -1,10 +1,11 @@
-//! Spans of sampled events, for a collector that speaks OTLP.
+//! Exports spans of sampled events to an OTLP collector.
 //!
-//! Flows in: batches that have taken a step, as gateway and shards tell of them. Flows out: a span for each batch with sampled events, linked
-//! to these, and latencies with their traces. Must never hold up a batch, nor change one: what there is no time for passes untraced.
+//! The gateway and the shards report each step of a batch. A batch with sampled events gets a span that links to them,
+//! and latency metrics get trace exemplars. Tracing never delays or modifies a batch: under overload, batches pass
+//! untraced.
 //!
 //! ```text
-//! gateway, shards ──▶ queue ──▶ a thread that looks into batches ──▶ OpenTelemetry's queue and thread ──▶ collector
+//! gateway, shards ──▶ queue ──▶ batch inspection thread ──▶ OpenTelemetry's queue and thread ──▶ collector
 //! ```
 
 mod collector;
@@ -33,10 +34,10 @@ use self::reported::Reported;
 use self::spans::{LINKS, Place, span_of};
 use crate::config::{NodeConfig, TelemetrySection};
 
-/// How long a node that stops waits until what is left is sent.
+/// How long a stopping node waits for the remaining spans to be exported.
 const SEND_WITHIN: Duration = Duration::from_secs(2);
 
-/// The configuration as OpenTelemetry's variables change it.
+/// Applies the `OTEL_…` environment variables to the configuration.
 pub fn with_environment(config: NodeConfig) -> NodeConfig {
     // If tracing was not requested, the variables are meant for other programs.
     let is_requested = config.telemetry.traces
@@ -48,7 +49,7 @@ pub fn with_environment(config: NodeConfig) -> NodeConfig {
     NodeConfig { telemetry, ..config }
 }
 
-/// What traces the events of a node, if something does.
+/// The node's tracing pipeline, or `None` if tracing is disabled.
 #[derive(Default)]
 pub struct Telemetry(Option<Running>);
 
@@ -59,7 +60,8 @@ struct Running {
 }
 
 impl Telemetry {
-    /// Starts it, on a tokio runtime. A node runs without it where it cannot be, and says so.
+    /// Starts tracing if it is enabled. Requires a tokio runtime. On failure, logs the error and leaves tracing
+    /// disabled.
     pub fn start(
         config: &NodeConfig,
         me: &NodeIdentity,
@@ -78,18 +80,18 @@ impl Telemetry {
         }
     }
 
-    /// Takes the steps of batches.
+    /// The sink to which the steps of batches are reported.
     pub fn traces(&self) -> MaybeTraces {
         self.0.as_ref().map(|running| running.queue.clone() as _)
     }
 
-    /// Sends what is left, as far as that takes no long time.
+    /// Exports the remaining spans, waiting at most [`FLUSH_TIMEOUT`].
     pub async fn stop(self) {
         let Some(Running { queue, thread, provider }) = self.0 else { return };
         queue.close();
         let sending = tokio::task::spawn_blocking(move || {
             let _ = thread.join();
-            // Where it fails, that was said.
+            // The exporter has already logged any failure.
             let _ = provider.shutdown_with_timeout(SEND_WITHIN);
         });
         let _ = tokio::time::timeout(SEND_WITHIN, sending).await;
@@ -110,7 +112,7 @@ impl Running {
         let exporter = Reported::new(exporter, address.to_string());
         let provider = SdkTracerProvider::builder()
             .with_resource(resource(me))
-            // Their producers have decided already.
+            // The producers have already made the sampling decision.
             .with_sampler(Sampler::AlwaysOn)
             .with_batch_exporter(exporter)
             .build();
@@ -127,7 +129,7 @@ impl Running {
     }
 }
 
-/// What describes this node, unless OpenTelemetry's variables do.
+/// The node's resource attributes. OpenTelemetry's environment variables take precedence.
 fn resource(me: &NodeIdentity) -> Resource {
     let given = Resource::builder().build();
     let own = [
@@ -143,7 +145,7 @@ fn resource(me: &NodeIdentity) -> Resource {
     Resource::builder().with_attributes(own.into_iter().filter(|own| !is_given(own))).build()
 }
 
-/// Looks into batches.
+/// Inspects batches and creates spans for their sampled events.
 struct Observer {
     tracer: SdkTracer,
     catalog: CatalogHandle,
@@ -185,7 +187,7 @@ impl Observer {
     }
 }
 
-/// The first ones. A batch that does not read back is reported by whoever reads it.
+/// Returns the first sampled events of a step. Decoding errors are ignored, because the batch's readers report them.
 fn sampled_events(step: &TakenStep) -> Vec<SampledEvent> {
     let took_part = |index: u32, time| {
         Offset(step.base.0.saturating_add(index.into())) >= step.from

@@ -1,5 +1,5 @@
-//! The steps of batches on their way to the thread that looks into them. There is room for so many, and for so many bytes: what finds none
-//! passes untraced, and nobody waits.
+//! The queue of batch steps for the inspection thread, bounded by count and by bytes. When it is full, steps pass
+//! untraced and senders never block.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -12,26 +12,24 @@ use parking_lot::RwLock;
 use super::losses::Losses;
 use crate::config::TRACED_BYTES;
 
-/// So many may wait.
 const MOST: usize = 4096;
 
-/// The end at which steps are taken.
+/// The sending half of the queue.
 pub(super) struct StepQueue {
-    /// None: it is closed.
+    /// `None` once the queue is closed.
     steps: RwLock<Option<SyncSender<TakenStep>>>,
-    /// Bytes of the batches in it.
+    /// Total size of the queued batches.
     bytes: AtomicUsize,
     untraced: AtomicU64,
 }
 
-/// The end at which they are looked at.
+/// The receiving half of the queue.
 pub(super) struct Steps {
     queue: Arc<StepQueue>,
     steps: Receiver<TakenStep>,
 }
 
 impl StepQueue {
-    /// Both ends.
     pub fn new() -> (Arc<Self>, Steps) {
         let (sender, steps) = sync_channel(MOST);
         let queue = Arc::new(Self {
@@ -42,7 +40,7 @@ impl StepQueue {
         (queue.clone(), Steps { queue, steps })
     }
 
-    /// Takes no more. What is in it is still looked at.
+    /// Rejects further steps. Queued steps are still processed.
     pub fn close(&self) {
         *self.steps.write() = None;
     }
@@ -64,7 +62,7 @@ impl Traces for StepQueue {
 }
 
 impl Steps {
-    /// Hands over one after the other, until the queue is closed and empty.
+    /// Calls `handler` for each step, until the queue is closed and empty.
     pub fn each(self, mut look: impl FnMut(TakenStep)) {
         let mut losses = Losses::default();
         for step in self.steps {

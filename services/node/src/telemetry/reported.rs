@@ -1,5 +1,5 @@
-//! Sends spans on the node's runtime, and says in the log when they are lost. OpenTelemetry's own thread has no runtime, and its own lines
-//! would come with each failure.
+//! A span exporter that runs on the node's runtime and logs lost spans. OpenTelemetry's own thread has no runtime, and
+//! its own logging would report every failure.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 
 use super::losses::Losses;
 
-/// See the module.
+/// Wraps the OTLP exporter and logs its failures at a limited rate.
 #[derive(Debug)]
 pub(super) struct Reported {
     exporter: Arc<SpanExporter>,
@@ -23,7 +23,7 @@ pub(super) struct Reported {
 }
 
 impl Reported {
-    /// On the runtime that it is called on.
+    /// Creates an exporter that uses the current tokio runtime.
     pub fn new(exporter: SpanExporter, collector: String) -> Self {
         let (exporter, losses) = (Arc::new(exporter), Mutex::default());
         Self { exporter, runtime: Handle::current(), collector, losses }
@@ -62,7 +62,7 @@ impl Exporter for Reported {
     }
 
     fn set_resource(&mut self, resource: &Resource) {
-        // Nothing is sent before it is set.
+        // The resource is set before the first export, so the `Arc` is not shared yet.
         if let Some(exporter) = Arc::get_mut(&mut self.exporter) {
             exporter.set_resource(resource);
         }

@@ -1,4 +1,4 @@
-//! The span of a batch's step, as OpenTelemetry's conventions for messaging have it. Pure.
+//! Builds the span for a batch's step, following OpenTelemetry's semantic conventions for messaging.
 
 use meridian_batch::{SampledEvent, Step, TakenStep, TraceContext};
 use opentelemetry::KeyValue;
@@ -6,18 +6,18 @@ use opentelemetry::trace::{
     Link, SpanBuilder, SpanContext, SpanId, SpanKind, TraceFlags, TraceId, TraceState,
 };
 
-/// The most events of a batch that its span is linked to.
+/// Maximum number of events that a batch's span links to.
 pub(super) const LINKS: usize = 128;
 
-/// What a lane's numbers stand for.
+/// The names that correspond to a lane's ids.
 pub(super) struct Place {
     /// The stream's name.
     pub stream: String,
-    /// The region that its events come from.
+    /// The name of the origin region.
     pub origin: String,
 }
 
-/// A root of its own, linked to the events: a batch has those of many traces.
+/// Builds a root span with links to the sampled events, which may belong to many different traces.
 pub(super) fn span_of(step: &TakenStep, sampled: &[SampledEvent], place: Place) -> SpanBuilder {
     let (operation, kind, kind_of_operation) = match step.step {
         Step::Publish => ("publish", SpanKind::Server, Some("send")),

@@ -1,4 +1,4 @@
-//! A node that asks who calls: who gets in, what each may do, and how soon what was taken away ends.
+//! Tests of authentication, permissions, and how quickly revocations take effect.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use tonic::{Request, Status, Streaming};
 
 use crate::support::*;
 
-/// How soon the end of a right ends what needed it.
+/// Maximum time for a revoked key or grant to end the calls that depend on it.
 pub const ENDS_WITHIN: Duration = Duration::from_secs(5);
 
 pub async fn start() -> TestNode {
@@ -30,12 +30,12 @@ pub fn client(node: &TestNode, key: &str) -> Client {
     Client::connect(endpoints, ClientOptions::default()).unwrap().with_api_key(&key.parse().unwrap())
 }
 
-/// The key that `format` made.
+/// The owner key that was created when the node was formatted.
 pub fn owners_key(node: &TestNode) -> String {
     read_api_key(&owner_key::path(&node.config)).unwrap().reveal()
 }
 
-/// As its owner.
+/// An admin client authenticated as the cluster's owner.
 pub fn owner(node: &TestNode) -> Admin {
     client(node, &owners_key(node)).admin()
 }
@@ -44,7 +44,7 @@ pub fn grant(principal: &str, role: &str, resource: &str) -> v1::Grant {
     v1::Grant { principal: principal.into(), role: role.into(), resource: resource.into() }
 }
 
-/// A service account with these roles; its key.
+/// Creates a service account with these (role, resource) grants, and returns its API key.
 pub async fn service(owner: &Admin, name: &str, roles: &[(&str, &str)]) -> String {
     let name = format!("service:{name}");
     assert!(owner.create_service_account(&name, "").await.unwrap());
@@ -64,7 +64,7 @@ pub fn one(partitions: u32) -> v1::StreamSettings {
     v1::StreamSettings { partitions, ..v1::StreamSettings::default() }
 }
 
-/// Calls whatever it is with an empty message.
+/// Calls the gRPC method at `path` with an empty message.
 async fn call(node: &TestNode, path: &'static str, key: Option<&str>) -> Result<(), Status> {
     let mut grpc = tonic::client::Grpc::new(node.channel.clone());
     grpc.ready().await.unwrap();
@@ -109,7 +109,7 @@ async fn a_principal_does_what_it_was_granted_and_sees_nothing_else() {
         node.events().publish(request).await.map(|_| ()).map_err(refusal)
     };
     publish("orders").await.unwrap();
-    // The first thing that a publisher does is to look the stream up, and it is not for that that one asks.
+    // A publisher first looks up the stream, but the error must suggest the grant for publishing.
     let refused = billing.publisher("secrets", PublisherOptions::default()).await.map(drop).unwrap_err();
     let grant_that_does = "`meridian grant create service:billing publisher default/secrets`";
     assert!(refused.to_string().contains(grant_that_does), "{refused}");
@@ -128,7 +128,7 @@ async fn a_principal_does_what_it_was_granted_and_sees_nothing_else() {
     assert_eq!((no.allowed, no.smallest_role.as_str()), (false, "consumer"));
     assert!(can(&billing.admin(), Some("user:owner"), "publish", "default/orders").await.is_err());
 
-    // A tenant of its own, with an owner who has nothing outside of it.
+    // The owner of a tenant has no permissions outside it.
     assert!(owner.create_tenant("shop").await.unwrap() && !owner.create_tenant("shop").await.unwrap());
     let keeper = client(&node, &service(&owner, "keeper", &[("owner", "shop/*")]).await).admin();
     assert!(keeper.create_grant(grant("service:billing", "viewer", "shop/*")).await.unwrap());
@@ -140,7 +140,7 @@ async fn a_principal_does_what_it_was_granted_and_sees_nothing_else() {
     assert_eq!(tenants.iter().map(|row| row.name.as_str()).collect::<Vec<_>>(), ["default", "system"]);
 }
 
-/// A subscription to the end of a stream.
+/// Opens a subscription and waits until it has started.
 pub async fn subscribe(
     channel: &Channel,
     stream: &str,
@@ -164,12 +164,12 @@ pub async fn subscribe(
     (requests, answers)
 }
 
-/// How a stream of answers ends.
+/// Drains a response stream and returns the reason of its final error.
 pub async fn end<T>(mut answers: Streaming<T>) -> Reason {
     loop {
         match answers.message().await {
             Ok(Some(_)) => {}
-            Ok(None) => panic!("it ended well"),
+            Ok(None) => panic!("the stream ended without an error"),
             Err(status) => return refusal(status).reason,
         }
     }
@@ -192,7 +192,7 @@ async fn what_is_taken_away_ends_open_streams_idle_and_busy() {
             }
         }
     });
-    // What is done to the reader, and what its streams hear.
+    // Each way of removing access, and the error that open streams must get.
     for (name, expected) in [
         ("revoked", Reason::Unauthenticated),
         ("denied", Reason::PermissionDenied),
@@ -205,7 +205,7 @@ async fn what_is_taken_away_ends_open_streams_idle_and_busy() {
         batches.send(batch_request("idle", 0, batch_of(&["x"], None))).await.unwrap();
         let request = with_key(ReceiverStream::new(queued), &key);
         let mut publishing = node.events().publish_batches(request).await.unwrap().into_inner();
-        publishing.message().await.unwrap().expect("it is stored");
+        publishing.message().await.unwrap().expect("the batch is acknowledged");
 
         let principal = format!("service:{name}");
         let id = key.parse::<ApiKey>().unwrap().id().to_string();
@@ -224,7 +224,7 @@ async fn what_is_taken_away_ends_open_streams_idle_and_busy() {
     busy.abort();
 }
 
-/// As another node asks node 2.
+/// Builds a request as another node would send it to node 2.
 fn of_node<T>(message: T, cluster: &str) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert(NODE_KEY, 2_u32.into());
@@ -255,7 +255,7 @@ async fn another_region_decides_the_same_and_a_call_that_is_passed_on_keeps_its_
             assert!(there.drain_node(NodeId(1), false).await.is_err());
         }
     }
-    // Nodes ask each other for themselves, too: what needs no permission, as before a region is restored.
+    // Nodes may make calls that need no permission on their own behalf, as they do before a region is restored.
     let peer = format!("http://{}", nodes[1].config.listen.peer);
     let mut peer = ClusterServiceClient::new(Endpoint::from_shared(peer).unwrap().connect_lazy());
     let cluster = nodes[0].config.cluster.uuid.to_string();
@@ -294,7 +294,7 @@ async fn a_node_that_does_not_ask_lets_anybody_do_anything() {
     let who = anybody.who_am_i().await.unwrap();
     assert_eq!(who, v1::WhoAmIResponse { tenant: "default".into(), ..v1::WhoAmIResponse::default() });
     anybody.create_stream("orders", one(1)).await.unwrap();
-    // So owners are there before the nodes begin to ask.
+    // This allows owners to be set up before authentication is enabled.
     assert!(anybody.create_grant(grant("user:ada@example.com", "owner", "cluster")).await.unwrap());
     assert!(!anybody.create_api_key("user:ada@example.com", 0).await.unwrap().secret.is_empty());
 }
@@ -375,7 +375,7 @@ async fn that_a_key_is_used_is_known_at_once_and_soon_everywhere() {
     until("the other region knows", async || last_used(&owner, &key).await > 0).await;
 }
 
-/// The status and the body of an answer of the admin listener.
+/// Sends a GET request to the admin listener, and returns the status and body.
 pub async fn get(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     path: &str,
@@ -395,7 +395,7 @@ async fn on_a_network_the_admin_listener_asks_for_a_key_but_for_health() {
     let node = TestNode::start_with(|config| {
         config.auth.required = true;
         config.listen.insecure_non_loopback = true;
-        // It stays on this machine, and does not look so.
+        // A loopback address that the node does not treat as one.
         config.listen.admin.set_ip(Ipv4Addr::LOCALHOST.to_ipv6_mapped().into());
     })
     .await;

@@ -1,4 +1,5 @@
-//! One address that works is enough: calls of ClusterService that name another node are answered by that node.
+//! Tests that `ClusterService` calls are forwarded to the node that they name, so a client needs only one working
+//! address.
 
 use std::net::SocketAddr;
 
@@ -14,7 +15,7 @@ use tonic::transport::Endpoint;
 
 use crate::support::*;
 
-/// A port that is taken, and at which nobody listens.
+/// Reserves a port on which nothing listens.
 fn nowhere() -> (TcpSocket, SocketAddr) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -22,7 +23,7 @@ fn nowhere() -> (TcpSocket, SocketAddr) {
     (socket, address)
 }
 
-/// Two regions whose nodes advertise addresses at which no client reaches them, as behind a port mapping.
+/// Starts two regions whose advertised client addresses are unreachable, as behind a port mapping.
 async fn mapped() -> (Vec<TestNode>, Vec<TcpSocket>) {
     let (held, dead): (Vec<_>, Vec<_>) = (0..2).map(|_| nowhere()).unzip();
     let nodes = TestNode::start_regions(&["us", "eu"], |config| {
@@ -40,7 +41,7 @@ fn to<T>(node: &'static str, message: T) -> Request<T> {
 }
 
 fn answered_by(metadata: &MetadataMap) -> &str {
-    metadata.get(NODE_KEY).expect("each answer says whose it is").to_str().unwrap()
+    metadata.get(NODE_KEY).expect("every response names its node").to_str().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -53,7 +54,7 @@ async fn a_call_is_passed_on_to_the_node_that_it_names_and_its_answer_comes_back
         let answer = us.get_topology(to(named, v1::GetTopologyRequest {})).await.unwrap();
         assert_eq!((answer.get_ref().region.as_str(), answered_by(answer.metadata())), (region, named));
     }
-    // A refusal is the other node's own, with its reason.
+    // Errors come from the target node, with their reason intact.
     let lanes = v1::ListLanesRequest { stream: Some(named("nothing")) };
     let status = us.list_lanes(to("2", lanes)).await.unwrap_err();
     assert_eq!(answered_by(status.metadata()), "2");
@@ -64,7 +65,7 @@ async fn a_call_is_passed_on_to_the_node_that_it_names_and_its_answer_comes_back
         assert_eq!(answered_by(status.metadata()), "1");
         assert_eq!(refusal(status).reason, reason);
     }
-    // What one node passes on the next does not, nor what comes from elsewhere.
+    // The peer listener does not forward a second time, and rejects requests from other clusters.
     let peer = format!("http://{}", nodes[1].config.listen.peer);
     let mut peer = ClusterServiceClient::new(Endpoint::from_shared(peer).unwrap().connect_lazy());
     let cluster = own.get_ref().cluster_uuid.clone();
@@ -110,7 +111,7 @@ async fn the_client_reaches_every_region_through_the_address_that_it_was_given()
         report.agree && report.events == 100
     })
     .await;
-    // Of several any will do; one that is not known ends the question.
+    // Any one of several nodes may respond. An unknown node is a final error.
     assert_eq!(admin.at([2, 1].map(NodeId)).list_shards().await.unwrap().region, "eu");
     let unknown = admin.at([NodeId(7)]).lag().await;
     assert!(
@@ -128,7 +129,7 @@ async fn an_address_at_which_nobody_reaches_a_node_is_named_at_both_ends() {
             topology.into_inner().nodes.swap_remove(of).unreached
         };
         until("it is known", async || !unreached().await.is_empty()).await;
-        let [unreached] = &unreached().await[..] else { panic!("its peer address is in order") };
+        let [unreached] = &unreached().await[..] else { panic!("only the client address should be unreachable") };
         assert_eq!(unreached.address, nodes[node].config.cluster.nodes[of].client);
         assert!(unreached.why.contains("refused"), "{}", unreached.why);
         let metric = format!("meridian_unreached_addresses{{node=\"{}\",listener=\"client\"}}", of + 1);

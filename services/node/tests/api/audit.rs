@@ -1,4 +1,4 @@
-//! The audit stream of a node that asks who calls: what is in it, who may read it, and what happens where it cannot be written.
+//! Tests of the audit stream: its contents, who may read it, and the behaviour when it cannot be written.
 
 use std::collections::BTreeSet;
 
@@ -13,14 +13,14 @@ use tonic::{Request, Response, Status};
 use crate::access::{client, get, grant, one, owner, owners_key, service, start, with_key};
 use crate::support::*;
 
-/// For the streams of the tenant `system`.
+/// A client for the `system` tenant.
 fn auditor(node: &TestNode, key: &str) -> Client {
     let options = ClientOptions { tenant: TenantName::system(), ..ClientOptions::default() };
     let endpoints = vec![format!("http://{}", node.config.listen.client)];
     Client::connect(endpoints, options).unwrap().with_api_key(&key.parse().unwrap())
 }
 
-/// All that a node's region holds of the audit stream.
+/// Reads all audit events available in the node's region.
 async fn read(node: &TestNode, key: &str) -> Result<Vec<AuditEvent>, ConsumeError> {
     let mut consumer = auditor(node, key).consumer(AUDIT_STREAM, ConsumerOptions::default())?;
     let mut events = Vec::new();
@@ -38,7 +38,7 @@ async fn read(node: &TestNode, key: &str) -> Result<Vec<AuditEvent>, ConsumeErro
     }
 }
 
-/// Makes any call with one message; of its answer only the metadata counts.
+/// Makes a unary call and returns only the response's metadata.
 async fn call(
     node: &TestNode,
     path: &str,
@@ -47,12 +47,12 @@ async fn call(
     let mut grpc = tonic::client::Grpc::new(node.channel.clone());
     grpc.ready().await.unwrap();
     let path = format!("/meridian.v1.{path}").parse().unwrap();
-    // It has no fields, so any answer reads as one.
+    // `WhoAmIRequest` has no fields, so any response decodes as one.
     let answer = grpc.unary(request, path, BoundedCodec::<_, v1::WhoAmIRequest>::default()).await?;
     Ok(answer.map(|_| ()))
 }
 
-/// The cluster's owner, who may call everything.
+/// Makes calls as the cluster's owner, who has every permission.
 struct Owner<'a> {
     node: &'a TestNode,
     key: &'a str,
@@ -108,7 +108,7 @@ async fn every_change_is_recorded_before_it_is_made_and_after() {
     owner.does("AccessService/DeleteGrant", v1::DeleteGrantRequest { grant: granted() }).await.unwrap();
     let made = v1::CreateApiKeyRequest { principal: billing(), expires_at_ms: 0 };
     owner.does("AccessService/CreateApiKey", made).await.unwrap();
-    // What these come to is no matter: it was asked for, and let in.
+    // The results do not matter, because every authorized request is audited.
     let _ = owner.does("AccessService/RevokeApiKey", v1::RevokeApiKeyRequest { id: "0".repeat(16) }).await;
     let _ = owner
         .does("AccessService/DeleteServiceAccount", v1::DeleteServiceAccountRequest { name: billing() })
@@ -153,7 +153,7 @@ async fn every_change_is_recorded_before_it_is_made_and_after() {
     let restored = v1::RestoreRegionRequest { region: "mars".into(), ..Default::default() };
     let _ = owner.does("ClusterService/RestoreRegion", restored).await;
     for billing in CALLS.iter().filter(|call| call.is_change && call.path.contains("BillingService")) {
-        // It has no fields, so it reads as any request.
+        // `WhoAmIRequest` has no fields, so it decodes as any request.
         let _ = owner.does(billing.path.trim_start_matches("/meridian.v1."), v1::WhoAmIRequest {}).await;
     }
 
@@ -203,7 +203,7 @@ async fn an_auditor_finds_who_made_a_key_for_whom_and_who_took_it_back() {
     owner.create_service_account(billing, "").await.unwrap();
     let made = owner.create_api_key(billing, 0).await.unwrap();
     let (id, secret) = (made.key.unwrap().id, made.secret);
-    // Who is in a hurry pastes the whole key. It is no id, and no auditor is to have it.
+    // A user may paste the whole key instead of its id. The secret must not reach the audit log.
     owner.revoke_api_key(&secret).await.unwrap_err();
     for there_is_one in [true, false] {
         assert_eq!(owner.revoke_api_key(&id).await.unwrap(), there_is_one);
@@ -302,12 +302,12 @@ async fn refusals_are_recorded_and_those_in_a_loop_are_counted() {
             assert!(error.reason == reason && error.request_id().is_some(), "{error:?}");
         }
     }
-    // Inside of a stream of answers, too.
+    // Rejections inside a response stream are recorded too.
     let batches = tokio_stream::once(batch_request("secrets", 0, batch_of(&["x"], None)));
     let mut answers = node.events().publish_batches(with_key(batches, &stranger)).await.unwrap().into_inner();
     answers.message().await.unwrap().expect("an answer");
 
-    // Nor is who may do nothing on the cluster a stranger.
+    // So are rejections of cluster operations.
     let drained = with_key(v1::DrainNodeRequest { node: 1, undo: true }, &stranger);
     call(&node, "ClusterService/DrainNode", drained).await.unwrap_err();
 
@@ -316,12 +316,12 @@ async fn refusals_are_recorded_and_those_in_a_loop_are_counted() {
         events.into_iter().filter(|event| event.stage == AuditStage::Refused).collect()
     };
     until("the first of each kind is there", async || refused(&node).await.len() >= 4).await;
-    // What is counted still is written when the node stops.
+    // Pending counts are flushed when the node stops.
     node.tell_to_stop();
     node.stopped().await;
     node.again().await;
     let events = refused(&node).await;
-    // Nor do nodes that look whether they are reached leave any.
+    // The nodes' own reachability checks must not add rejections.
     assert!(events.len() <= 6, "{events:#?}");
     let count = |who: Option<&str>, call: &str| -> u64 {
         let alike = events.iter().filter(|event| event.principal.as_deref() == who);
@@ -340,7 +340,7 @@ async fn refusals_are_recorded_and_those_in_a_loop_are_counted() {
     assert!(owner.get_stream("secrets").await.is_ok());
 }
 
-/// Replicas that each shard is to have.
+/// The region's replication factor.
 async fn replication(node: &TestNode, key: &str) -> u32 {
     let topology = node.cluster().get_topology(with_key(v1::GetTopologyRequest {}, key)).await;
     topology.unwrap().into_inner().replication
@@ -356,7 +356,7 @@ async fn a_region_that_cannot_write_leaves_it_to_the_catalog_and_without_either_
     let (key, owner) = (owners_key(&node), owner(&node));
     owner.create_stream("busy", one(1)).await.unwrap();
     let writer = service(&owner, "writer", &[("publisher", "default/busy")]).await;
-    // What is large is written by the thread that is held up, and what is small waits behind it.
+    // The large write blocks the stalled writer thread, and small writes queue behind it.
     let held = node.disk.hold();
     let large = publish_of("busy", vec![value_event(&"x".repeat(100_000))]);
     let mut events = node.events();
@@ -375,7 +375,7 @@ async fn a_region_that_cannot_write_leaves_it_to_the_catalog_and_without_either_
     assert!(node.http("POST", "/raft/start").await.contains("started"));
     drop(held);
     waits.await.unwrap().unwrap();
-    // Once as the region had begun to write it, and once by way of the catalog.
+    // The request appears twice: once from the region's delayed write, and once through the catalog.
     until("what the catalog kept is published", async || {
         let events = read(&node, &key).await.unwrap();
         let of = |on: &str, stage: AuditStage| {
@@ -398,7 +398,7 @@ async fn all_regions_hold_the_same_record() {
     for (node, stream) in nodes.iter().zip(["of-us", "of-eu"]) {
         admin(node).create_stream(stream, one(1)).await.unwrap();
     }
-    // Another node is asked by way of the first, which records it once, and where it is done.
+    // A forwarded call is recorded once, by the node that first received it.
     let there = admin(&nodes[0]).at([NodeId(2)]);
     let _ = there.drain_node(NodeId(2), true).await;
     let _ = there.set_replication(1).await;

@@ -1,17 +1,17 @@
-//! What a region that is away has not read is kept for it, past its retention.
+//! Tests that events are kept past their retention until an unreachable region has mirrored them.
 
 use meridian_node::config::{NodeConfig, Span};
 use meridian_wire::v1;
 
 use crate::support::*;
 
-/// What is not kept is gone at once, also for other regions.
+/// Makes expired events disappear promptly, so that other regions cannot read them either.
 pub fn soon(config: &mut NodeConfig) {
     config.storage.retention_check_every = Span::millis(100);
     config.storage.dropped_leaves_within = Span::millis(0);
 }
 
-/// What a region has of what the first one wrote.
+/// The node's retention state for the lane written in `us`.
 async fn lane(node: &TestNode, stream: &str) -> v1::KeptLane {
     let request = v1::GetRetentionRequest { stream: Some(named(stream)), what_if: None };
     let Ok(answer) = node.cluster().get_retention(request).await else { return v1::KeptLane::default() };

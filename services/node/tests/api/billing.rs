@@ -1,4 +1,4 @@
-//! BillingService of a node that meters in windows of a second: from an organisation to a proven invoice, who sees what, what is refused.
+//! Tests of `BillingService` with one-second metering windows: the invoice lifecycle, visibility rules and validation.
 
 use futures::future::join_all;
 use meridian_access::USAGE_STREAM;
@@ -13,7 +13,7 @@ use tonic::Request;
 use crate::access::{grant, one, owner, owners_key, service, with_key};
 use crate::support::*;
 
-/// A cent for each byte that is published.
+/// Charges one cent per published byte.
 const CARD: &str = "\
 currency = \"EUR\"
 
@@ -26,11 +26,11 @@ unit = \"B\"
 price = 0.01
 ";
 
-/// Who calls: with a key, or at a node that asks for none.
+/// A node to call, and an API key if it requires one.
 #[derive(Clone, Copy)]
 struct Caller<'a>(&'a TestNode, Option<&'a str>);
 
-/// Makes a call with a request of these fields.
+/// Calls a `BillingService` method with a request built from these fields.
 macro_rules! ask {
     ($who:expr, $method:ident, $request:ident { $($field:ident $(: $value:expr)?),* $(,)? }) => {{
         #[allow(clippy::needless_update)]
@@ -75,7 +75,7 @@ impl Caller<'_> {
         }
     }
 
-    /// Starts metering with the card `list`; the present month.
+    /// Starts metering, creates the rate card `list`, and returns the current month.
     async fn begins(self) -> String {
         assert!(ask!(self, start_metering, StartMeteringRequest { window_ms: 1000 }).unwrap().started);
         assert!(self.puts_card("list", CARD).await.unwrap().changed);
@@ -112,7 +112,7 @@ impl Caller<'_> {
         self.0.streams().create_stream(request).await.map(drop).map_err(refusal)
     }
 
-    /// Publishes one event to a new stream of a tenant; its bytes, once they are metered.
+    /// Publishes one event to a new stream of `tenant`, and returns its size once it is metered.
     async fn uses(self, tenant: &str) -> i64 {
         self.creates_stream(tenant, "orders").await.unwrap();
         let stream = Some(v1::StreamRef { tenant: tenant.into(), stream: "orders".into() });
@@ -209,7 +209,7 @@ async fn usage_becomes_an_invoice_that_replays_is_explained_and_is_corrected() {
     assert!(found.sums.iter().any(|sum| sum.check == "invoices"), "{found:?}");
     assert!(found.differences.iter().all(|difference| !difference.alarm), "{found:?}");
 
-    // What the month was billed by stays, and later prices may change.
+    // Prices of a sealed month cannot change, but later ones can.
     for (from, to) in [("0.01", "0.02"), ("EUR", "USD")] {
         assert_reason(me.puts_card("list", &CARD.replace(from, to)).await, Reason::MonthSealed, to);
     }
@@ -263,7 +263,7 @@ async fn nothing_is_sealed_from_usage_that_one_region_alone_has() {
         let answer = ask!(me, get_invoice, GetInvoiceRequest { invoice: present_of("acme") }).unwrap();
         answer.invoice.unwrap().cut.unwrap().lanes.iter().map(|lane| lane.end).sum::<u64>()
     };
-    // What eu wrote last may come with the first of them.
+    // The first increase may come from eu's last frames.
     for _ in 0..2 {
         let before = frames().await;
         until("us writes usage", async || frames().await > before).await;
@@ -334,7 +334,7 @@ async fn owners_and_viewers_see_their_own_and_learn_nothing_of_others() {
 
     let own = ask!(boss, check_invoice, CheckInvoiceRequest { invoice: numbered("INV-000001") }).unwrap();
     assert_eq!(own.replayed_digest, own.sealed_digest);
-    // What is another's is answered as what is not there.
+    // Another organisation's data gives the same error as data that does not exist.
     let denied =
         |result: Result<(), ApiError>| assert_reason(result, Reason::PermissionDenied, "another's").message;
     let shown = async |invoice| denied(ask!(boss, get_invoice, GetInvoiceRequest { invoice }).map(drop));
@@ -437,7 +437,7 @@ async fn what_is_wrong_is_refused_with_its_reason() {
         (organisation("x", "", &["system"]), CatalogRefused, "reserved for the cluster"),
         (organisation("x", "none", &[]), BillingNotFound, "rate card none does not exist"),
         (v1::Organisation { labels, ..organisation("x", "", &[]) }, InvalidArgument, "a label key"),
-        // It is far larger than other requests may be, and is read.
+        // This request exceeds the usual size limit, but must still be decoded.
         (organisation("x", "", &["a-tenant-of-a-long-name"; 5001]), InvalidArgument, "5001 tenants"),
     ] {
         let error = assert_reason(me.puts(wrong).await, reason, says);

@@ -1,5 +1,5 @@
-//! The client listener over TLS: who a certificate's holder is, how soon one that is trusted no more is out, and that nobody notices when
-//! a connection gets too old.
+//! Tests of TLS on the client listener: certificate identities, prompt disconnection of untrusted clients, and
+//! connection renewal.
 
 use std::fs;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use crate::support::*;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The files of a listener, and two CAs that sign clients' certificates.
+/// A listener's certificate files, and two CAs that sign client certificates.
 struct Certificates {
     folder: TempDir,
     authority: Authority,
@@ -50,7 +50,7 @@ impl Certificates {
         self.folder.path().join(name)
     }
 
-    /// Whose certificates the node takes from now on.
+    /// Replaces the client CAs that the node trusts.
     fn trust(&self, authorities: &[&Authority]) {
         let all: String = authorities.iter().map(|one| one.issued().certificate).collect();
         fs::write(self.file("clients.ca"), all).unwrap();
@@ -63,7 +63,7 @@ impl Certificates {
         fs::write(self.file("clients.crl"), list.unwrap()).unwrap();
     }
 
-    /// For a node that asks who calls, and takes plain text too.
+    /// Configures a node to require authentication and to accept both TLS and plaintext.
     fn set_up(&self, config: &mut NodeConfig) {
         config.auth.required = true;
         config.tls.client_cert = Some(self.file("server.crt"));
@@ -73,7 +73,7 @@ impl Certificates {
         config.tls.client_mode = Some(ClientMode::Allow);
     }
 
-    /// A client's side, with a certificate if one is given.
+    /// Client TLS settings, optionally with a client certificate.
     fn client(&self, own: Option<&Issued>) -> ClientTls {
         let name = uuid::Uuid::new_v4().to_string();
         let files = own.map_or_else(TlsFiles::default, |own| own.write(self.folder.path(), &name).unwrap());
@@ -83,7 +83,7 @@ impl Certificates {
     }
 }
 
-/// A channel that resumes its session with each new connection.
+/// A channel that resumes its TLS session on each new connection.
 fn over(tls: &ClientTls, node: &TestNode) -> Channel {
     let (tls, address) = (tls.clone(), node.config.listen.client);
     let connector = tower::service_fn(move |_: http::Uri| {
@@ -199,7 +199,7 @@ fn write(files: &Certificates, issued: &Issued) -> PathBuf {
     file
 }
 
-/// Waits until a stream of answers breaks off.
+/// Waits until a response stream fails.
 async fn broken<T>(mut answers: tonic::Streaming<T>) {
     while let Ok(answer) = answers.message().await {
         assert!(answer.is_some(), "it ended well");
@@ -257,7 +257,7 @@ async fn operators_are_served_over_tls_whichever_http_they_speak() {
     };
     let (status, metrics) = get(connect().await, "/metrics", None).await;
     assert!(status == 200 && metrics.contains("meridian_certificate_expires_seconds{listener=\"admin\""));
-    // As Prometheus does.
+    // Prometheus uses HTTP/2.
     let (mut http, connection) = h2::client::handshake(connect().await).await.unwrap();
     tokio::spawn(connection);
     let request = http::Request::get("https://node/healthz").body(()).unwrap();

@@ -1,4 +1,4 @@
-//! The console as a browser meets it: pages, calls as gRPC-Web, sessions, and what other sites try.
+//! Tests of the console from a browser's side: pages, gRPC-Web calls, sessions and cross-site protection.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -25,11 +25,11 @@ use v1::subscribe_start::Format;
 use crate::access::*;
 use crate::support::*;
 
-/// A browser that shows the console.
+/// An HTTP client that acts like a browser on the console's page.
 #[derive(Clone)]
 struct Browser {
     http: Client<HttpConnector, Body>,
-    /// Of the admin listener.
+    /// Address of the admin listener.
     address: String,
     /// Sent with every request.
     headers: Vec<(HeaderName, String)>,
@@ -42,7 +42,7 @@ impl Browser {
         Self { http: Client::builder(TokioExecutor::new()).build_http(), address, headers }
     }
 
-    /// The same with another header, or with another value of it.
+    /// Returns a copy with the header added or replaced.
     fn with(&self, name: HeaderName, value: impl Into<String>) -> Self {
         let mut other = self.clone();
         other.headers.retain(|(known, _)| *known != name);
@@ -63,12 +63,12 @@ impl Browser {
         whole(self.send(Method::GET, path, "", Body::empty()).await).await
     }
 
-    /// A call, until its answer begins.
+    /// Sends a call and returns once the response headers arrive.
     async fn begin(&self, path: &str, message: &impl Message) -> Response<Body> {
         self.send(Method::POST, path, "application/grpc-web+proto", framed(message)).await
     }
 
-    /// A call with one answer.
+    /// Makes a unary call.
     async fn call<T: Message + Default>(&self, path: &str, message: &impl Message) -> Result<T, Status> {
         let answer = self.begin(path, message).await;
         assert_eq!(answer.headers()[CONTENT_TYPE], "application/grpc-web+proto");
@@ -87,7 +87,7 @@ impl Browser {
         serde_json::from_slice(&body).unwrap()
     }
 
-    /// Logs in: the same browser with its cookie, or what is said against the key.
+    /// Logs in, and returns a browser with the session cookie, or the error message.
     async fn log_in(&self, key: &str) -> Result<Self, String> {
         let body = json!({ "api_key": key }).to_string();
         let (status, headers, body) =
@@ -101,7 +101,7 @@ impl Browser {
         let is_encrypted = self.headers.iter().any(|(_, value)| value.starts_with("https://"));
         let (name, attributes) = match is_encrypted {
             true => ("__Host-meridian-session=", "; Path=/; HttpOnly; SameSite=Strict; Secure"),
-            // Safari takes no other from http://127.0.0.1.
+            // Safari does not accept `Secure` cookies from http://127.0.0.1.
             false => ("meridian-session=", "; Path=/; HttpOnly; SameSite=Strict"),
         };
         assert!(cookie.starts_with(name) && !cookie.contains(key.trim()), "{cookie}");
@@ -114,7 +114,7 @@ async fn whole(answer: Response<Body>) -> (StatusCode, HeaderMap, Bytes) {
     (parts.status, parts.headers, axum::body::to_bytes(body, usize::MAX).await.unwrap())
 }
 
-/// The messages of an answer as gRPC-Web frames them: the last one holds the status.
+/// Decodes the frames of a gRPC-Web response. The last frame holds the status.
 struct Answers {
     body: axum::body::BodyDataStream,
     received: Vec<u8>,
@@ -139,8 +139,8 @@ impl Answers {
                     return if flag == 0 { Ok(Some(T::decode(message).unwrap())) } else { ended(&message) };
                 }
             }
-            let part = tokio::time::timeout(WITHIN, self.body.next()).await.expect("an answer in time");
-            self.received.extend_from_slice(&part.expect("it ends with a status").unwrap());
+            let part = tokio::time::timeout(WITHIN, self.body.next()).await.expect("a response in time");
+            self.received.extend_from_slice(&part.expect("the response ends with a status").unwrap());
         }
     }
 }
@@ -210,7 +210,7 @@ async fn without_a_login_only_the_consoles_own_pages_may_call() {
     assert_eq!(browser.session().await, session);
     let created: v1::CreateStreamResponse = browser.call(CREATE, &create("own")).await.unwrap();
     assert!(created.created);
-    // The proxy before it has a name, and browsers say themselves whose page it is.
+    // Calls through a proxy are allowed if its host is configured, or if the browser marks them as same-origin.
     let named = browser.with(HOST, "console.example.com").with(ORIGIN, "https://console.example.com");
     assert_eq!(named.who_am_i().await, Ok(String::new()));
     let site = HeaderName::from_static("sec-fetch-site");
@@ -225,7 +225,7 @@ async fn without_a_login_only_the_consoles_own_pages_may_call() {
         browser.with(ORIGIN, "null"),
         browser.with(ORIGIN, format!("http://localhost:{port}")),
         browser.with(site, "same-site"),
-        // Its name leads here since a moment ago.
+        // Simulates DNS rebinding.
         browser
             .with(HOST, format!("evil.example:{port}"))
             .with(ORIGIN, format!("http://evil.example:{port}")),
@@ -290,7 +290,7 @@ async fn a_session_counts_as_its_key_and_ends_with_it() {
     let denied = billing.call::<v1::DeleteStreamResponse>(delete, &deleted).await.unwrap_err();
     assert_eq!(denied.code(), Code::PermissionDenied);
 
-    // The browser adds the cookie to what another site sends, unless that is told otherwise; it does nothing.
+    // A cross-site request is rejected even if the browser attaches the cookie.
     let evil = billing.with(ORIGIN, "https://evil.example");
     assert_eq!(evil.who_am_i().await, Err(Code::PermissionDenied));
     assert_eq!(
@@ -328,7 +328,7 @@ async fn on_a_network_the_console_is_there_and_its_calls_ask_for_a_login() {
     let node = TestNode::start_with(|config| {
         config.auth.required = true;
         config.listen.insecure_non_loopback = true;
-        // It stays on this machine, and does not look so.
+        // A loopback address that the node does not treat as one.
         config.listen.admin.set_ip(Ipv4Addr::LOCALHOST.to_ipv6_mapped().into());
     })
     .await;
@@ -345,7 +345,7 @@ async fn on_a_network_the_console_is_there_and_its_calls_ask_for_a_login() {
     assert_eq!(owner.get("/metrics").await.0, StatusCode::UNAUTHORIZED, "a scraper shows its key");
 }
 
-/// Many times what the sockets of both ends hold, and what a reader is given credit for.
+/// Far more data than the socket buffers and the reader's credit can hold.
 const EVENTS: usize = 800;
 const EVENT_BYTES: usize = 100_000;
 
@@ -368,7 +368,7 @@ async fn a_browser_that_reads_slowly_holds_little_and_gets_all() {
     };
     let mut reading = Answers::of(Browser::of(&node).begin(READ, &start).await).unwrap();
     reading.next::<v1::SubscribeResponse>().await.unwrap().expect("it started");
-    // It takes nothing: what is on its way stops growing.
+    // While the browser does not read, delivery must stall.
     let mut before = 0;
     until("it stands still", async || {
         tokio::time::sleep(Duration::from_millis(500)).await;

@@ -1,4 +1,5 @@
-//! A node that is told to stop answers what it took, takes no more, and has kept all that it answered.
+//! Tests that a stopping node completes in-flight requests, rejects new ones, and keeps everything that it
+//! acknowledged.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ async fn what_is_in_flight_is_answered_and_nothing_new_is_taken() {
     let mut health = HealthClient::new(node.connect()).watch(watch).await.unwrap().into_inner();
     assert_eq!(health.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
 
-    // Single publishes, again and again, over several connections.
+    // Publish single events in a loop over several connections.
     let stopping = Arc::new(AtomicBool::new(false));
     let answered = Arc::new(AtomicUsize::new(0));
     let mut publishers = Vec::new();
@@ -44,8 +45,8 @@ async fn what_is_in_flight_is_answered_and_nothing_new_is_taken() {
                     }
                     Err(status) => {
                         assert!(stopping.load(Ordering::SeqCst), "refused before it stops: {status:?}");
-                        // Refused by the node, or turned away by HTTP/2 before the node saw it: below it is shown that
-                        // nothing which the node took was left without an answer.
+                        // The request was rejected by the node, or by HTTP/2 before the node saw it. The checks below
+                        // show that every accepted event was acknowledged.
                         let refused = ApiError::from_status(&status).map(|error| error.reason);
                         assert!(matches!(refused, None | Some(NotReady)), "{status:?}");
                         return acknowledged;
@@ -54,7 +55,7 @@ async fn what_is_in_flight_is_answered_and_nothing_new_is_taken() {
             }
         }));
     }
-    // A stream of batches that is never ended by its client.
+    // A stream of batches that the client never closes.
     let (requests, outgoing) = tokio::sync::mpsc::channel(64);
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
     let mut answers = events(node.connect()).publish_batches(outgoing).await.unwrap().into_inner();
@@ -84,12 +85,12 @@ async fn what_is_in_flight_is_answered_and_nothing_new_is_taken() {
                         assert_eq!(error.reason, "NOT_READY");
                     }
                 },
-                Ok(None) => panic!("it ended without saying why"),
+                Ok(None) => panic!("the stream ended without an error"),
                 Err(status) => return (acknowledged, refusal(status)),
             }
         }
     });
-    // And a reader.
+    // A subscriber.
     let start = v1::SubscribeStart { stream: Some(named("a")), credit_bytes: 1 << 30, ..Default::default() };
     let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
     let outgoing = tokio_stream::StreamExt::chain(
@@ -101,7 +102,7 @@ async fn what_is_in_flight_is_answered_and_nothing_new_is_taken() {
         loop {
             match reading.message().await {
                 Ok(Some(_)) => {}
-                Ok(None) => panic!("it ended as if all had been read"),
+                Ok(None) => panic!("the subscription ended without an error"),
                 Err(status) => return refusal(status),
             }
         }

@@ -1,4 +1,4 @@
-//! An event is acknowledged once as many regions have it as was asked for, or its stream asks for.
+//! Tests that an event is acknowledged once it is stored in as many regions as the publisher or the stream requires.
 
 use meridian_wire::Reason::*;
 use meridian_wire::{ApiError, v1};
@@ -17,10 +17,10 @@ fn one(stream: &str, deadline_ms: u64) -> v1::PublishRequest {
 }
 
 fn of(results: &[v1::EventResult]) -> v1::Position {
-    position(&results[0]).expect("it is stored").clone()
+    position(&results[0]).expect("the event is stored").clone()
 }
 
-/// The regions that have it, and how many are missing.
+/// The regions that have stored the event, and the number still missing.
 fn there(position: &v1::Position) -> (Vec<&str>, u32) {
     (position.regions.iter().map(String::as_str).collect(), position.missing_regions)
 }

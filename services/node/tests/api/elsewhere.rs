@@ -1,4 +1,4 @@
-//! Readers get from another region what their own does not hold.
+//! Tests that readers get events from another region when their own no longer has them.
 
 use meridian_types::{Cursor, StreamId};
 use meridian_wire::v1;
@@ -10,7 +10,7 @@ use crate::away::{has, soon};
 use crate::subscribe::{PLENTY, Reader, earliest, values};
 use crate::support::*;
 
-/// A stream of which `eu` keeps the last event alone, with three events.
+/// Creates a stream with three events, of which `eu` retains only the last.
 async fn kept_by_us(us: &TestNode, eu: &TestNode) -> StreamId {
     let last = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1) };
     let settings = v1::StreamSettings {

@@ -1,4 +1,4 @@
-//! What clients leave behind, or never end, takes no memory and no room from others.
+//! Tests that abandoned or unfinished requests do not hold on to memory or starve other clients.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -23,7 +23,7 @@ const STREAM: &str = "orders";
 const IN_HAND: &str = "meridian_request_bytes_in_hand";
 const MIB: usize = 1 << 20;
 
-/// What a client sends, without an end.
+/// A request body that sends its parts and then never ends.
 struct Open(VecDeque<Bytes>);
 
 impl http_body::Body for Open {
@@ -41,7 +41,7 @@ impl http_body::Body for Open {
     }
 }
 
-/// Calls past tonic's client, whose buffers would be among what is measured here.
+/// Makes a call without tonic's client, whose buffers would distort the memory measurements.
 async fn call(
     node: &TestNode,
     method: &str,
@@ -57,12 +57,12 @@ async fn call(
     channel.call(request).await.unwrap()
 }
 
-/// Reads so many bytes of an answer, and keeps none.
+/// Reads and discards `bytes` bytes of a response.
 async fn skip(answer: &mut http::Response<tonic::body::Body>, bytes: usize) {
     let mut got = 0;
     while got < bytes {
         let frame = std::future::poll_fn(|context| Pin::new(answer.body_mut()).poll_frame(context)).await;
-        got += frame.expect("it goes on").unwrap().into_data().expect("no end").len();
+        got += frame.expect("the response continues").unwrap().into_data().expect("no end").len();
     }
 }
 
@@ -79,7 +79,7 @@ fn start(from: From, credit_bytes: u64) -> v1::SubscribeRequest {
     v1::SubscribeRequest { request: Some(In::Start(start)) }
 }
 
-/// A request that came whole and is never ended keeps its room for a while, and not for ever.
+/// A complete request whose stream is never closed holds its budget only for a limited time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_publish_that_is_never_ended_gives_its_room_back() {
     let node = small_node().await;
@@ -97,13 +97,13 @@ async fn a_publish_that_is_never_ended_gives_its_room_back() {
     node.fill(STREAM, 0, &["after"]).await;
 }
 
-/// What a client hears whose deadline passes first at the node: its own clock may be a little behind.
+/// The deadline may expire at the node first, because the client's clock can lag slightly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_expired_deadline_is_told_as_such() {
     let node = small_node().await;
     let publish = framed(&publish_of(STREAM, vec![value_event("x")]));
     for method in ["Publish", "Subscribe"] {
-        // tonic's client would look at its own clock.
+        // Use h2 directly, because tonic's client would enforce the deadline itself.
         let stream = tokio::net::TcpStream::connect(node.config.listen.client).await.unwrap();
         let (mut client, connection) = h2::client::handshake(stream).await.unwrap();
         tokio::spawn(connection);
@@ -126,7 +126,7 @@ fn resident() -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
-/// Streams that once carried a large message and are idle since: its memory is not theirs for as long as they live.
+/// An idle stream must not keep the memory of the largest message that it once carried.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_streams_keep_nothing_of_their_largest_message() {
     const STREAMS: usize = 64;
@@ -153,27 +153,27 @@ async fn idle_streams_keep_nothing_of_their_largest_message() {
     until("no room is theirs", async || node.metric(IN_HAND).await == 0).await;
 }
 
-/// As a client sends them that has a call for each event and no batches, while the disk is slow: each is a frame of its own, and most
-/// wait in HTTP/2's windows.
+/// Simulates a client that sends each event as its own batch while the disk is slow. Each batch is a separate frame,
+/// and most wait in HTTP/2's windows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn very_many_small_batches_may_be_under_way_on_one_connection() {
     const BATCHES: usize = 8000;
     let node = small_node().await;
     node.create(STREAM, 1).await;
-    // What is large is written by the thread that is held up, and what is small waits behind it.
+    // The large write blocks the stalled writer thread, and small writes queue behind it.
     let large = "x".repeat(100_000);
     let batches = [batch_of(&[&large], None)].into_iter().chain(vec![batch_of(&["x"], None); BATCHES]);
     let held = node.disk.hold();
     let parts = batches.map(|batch| framed(&batch_request(STREAM, 0, batch)));
     let mut answers = call(&node, "PublishBatches", parts).await;
-    // A place for each answer is taken, and no more is read.
+    // The node stops reading once all response slots are in use.
     until("they wait", async || node.metric(IN_HAND).await > 1000 * 2048).await;
     drop(held);
     let mut bytes = Vec::new();
     let mut answered = 0;
     while answered <= BATCHES {
         let frame = std::future::poll_fn(|context| Pin::new(answers.body_mut()).poll_frame(context)).await;
-        bytes.extend_from_slice(&frame.expect("it goes on").unwrap().into_data().expect("no end"));
+        bytes.extend_from_slice(&frame.expect("the response continues").unwrap().into_data().expect("no end"));
         while let Some((head, rest)) = bytes.split_first_chunk::<5>()
             && let len = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize
             && rest.len() >= len
@@ -185,7 +185,7 @@ async fn very_many_small_batches_may_be_under_way_on_one_connection() {
     assert_eq!(node.end(STREAM, 0).await, BATCHES as u64 + 1, "each was stored");
 }
 
-/// While publishes take all room there is, readers give credit and operators look.
+/// Subscriptions and admin calls keep working while publishes use the whole budget.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_budget_stops_publishers_alone() {
     let node = small_node().await;
@@ -195,7 +195,7 @@ async fn a_full_budget_stops_publishers_alone() {
     requests.send(start(From::Earliest(v1::Earliest {}), 0)).await.unwrap();
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
     let mut answers = node.events().subscribe(outgoing).await.unwrap().into_inner();
-    // Two messages are announced that take all of it.
+    // Announce two messages that together use the whole budget.
     let mut announced = vec![0];
     announced.extend_from_slice(&(8 * MIB as u32 - 64 * 1024).to_be_bytes());
     let announced = Bytes::from(announced);
@@ -208,7 +208,7 @@ async fn a_full_budget_stops_publishers_alone() {
             .unwrap();
         loop {
             let answer =
-                answers.message().await.expect("the subscription goes on").expect("and does not end");
+                answers.message().await.expect("the subscription continues").expect("the subscription stays open");
             if let Some(v1::subscribe_response::Response::Batch(_)) = answer.response {
                 break;
             }
@@ -221,9 +221,9 @@ async fn a_full_budget_stops_publishers_alone() {
     };
     tokio::select! {
         () = others => {}
-        _ = halves => panic!("they were given up before the others were done"),
+        _ = halves => panic!("the publishes timed out before the other checks finished"),
     }
-    // A request that is refused ends the subscription with its reason.
+    // A rejected request ends the subscription with its reason.
     let long = v1::SubscribeStart {
         stream: Some(v1::StreamRef { tenant: "x".repeat(3 * MIB), stream: "x".into() }),
         ..Default::default()
@@ -238,7 +238,7 @@ async fn a_full_budget_stops_publishers_alone() {
     assert_eq!(refused.reason, InvalidArgument);
 }
 
-/// As many events, and as many partitions, as one publish may have; and nothing of their room stays behind.
+/// Publishes with the maximum number of events or partitions succeed, and release their whole budget.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_widest_publishes_are_taken_and_give_all_back() {
     let node = small_node().await;
@@ -257,7 +257,7 @@ async fn the_widest_publishes_are_taken_and_give_all_back() {
     until("all room is given back", async || node.metric(IN_HAND).await == 0).await;
 }
 
-/// A cursor of as many lanes as there can be takes memory for as long as it is read from.
+/// A cursor with the maximum number of lanes uses memory for as long as its subscription is open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_cursors_are_counted() {
     let node = small_node().await;
@@ -273,14 +273,14 @@ async fn large_cursors_are_counted() {
         requests.send(start(From::Cursor(cursor.clone()), 1 << 20)).await.unwrap();
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         let mut answers = node.events().subscribe(outgoing).await.map_err(refusal)?.into_inner();
-        // It starts, and has caught up.
+        // Wait for the start message and the caught-up mark.
         for _ in 0..2 {
             answers.message().await.unwrap().unwrap();
         }
         Ok::<_, meridian_wire::ApiError>((requests, answers))
     };
     let mut readers = Vec::new();
-    // Each takes 6 MiB of 48, and a little for its first bytes.
+    // Each cursor uses slightly more than 6 MiB of the 48 MiB budget.
     for _ in 0..7 {
         readers.push(open().await.unwrap());
     }

@@ -1,4 +1,5 @@
-//! A founder that lost its disk, a second founding, and a replacement at a dead node's addresses.
+//! Tests of cluster bootstrap: a founder that lost its disk, a second bootstrap, and a replacement at a dead node's
+//! addresses.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use crate::support::{WITHIN, refusal, until};
 
-/// One region with room for three nodes. The first `founders` of them found it.
+/// One region with ports for three nodes, of which the first `founders` bootstrap it.
 struct Cluster {
     uuid: uuid::Uuid,
     founders: usize,
@@ -87,12 +88,12 @@ impl Node {
     }
 
     async fn exit(&mut self) -> Result<(), ServeError> {
-        let (_, task) = self.running.take().expect("it was started");
-        tokio::time::timeout(WITHIN, task).await.expect("it ends in time").unwrap()
+        let (_, task) = self.running.take().expect("the node was started");
+        tokio::time::timeout(WITHIN, task).await.expect("the node exits in time").unwrap()
     }
 
     async fn stop(&mut self) {
-        self.running.as_ref().expect("it was started").0.cancel();
+        self.running.as_ref().expect("the node was started").0.cancel();
         self.exit().await.unwrap();
     }
 
@@ -137,7 +138,8 @@ impl Node {
         answer.unwrap().into_inner().nodes.iter().map(|node| node.id).collect()
     }
 
-    /// Makes a call as a client that has used the founding `known`, and returns the founding of the answer.
+    /// Calls the node as a client that last used the bootstrap `known_id`, and returns the bootstrap id in the
+    /// response.
     async fn founding(&self, known: Option<&str>) -> Result<String, Reason> {
         let mut request = Request::new(v1::GetTopologyRequest {});
         if let Some(known) = known {
@@ -157,7 +159,7 @@ async fn a_wiped_founder_does_not_found_while_its_cluster_runs() {
     let mut wiped = cluster.format(1, 1);
     wiped.start();
     assert!(!wiped.is_ready_within(wiped.config.cluster.founding_delay.get() * 2).await);
-    // It would have ended with an error if it had founded.
+    // This would fail if the node had bootstrapped a second cluster.
     wiped.stop().await;
     added.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Consumer groups as members and operators meet them: late words, wrong ones, and streams that change under a group.
+//! Tests of the consumer group API: late and invalid requests, failover, and streams that change under a group.
 
 use std::time::{Duration, SystemTime};
 
@@ -22,19 +22,19 @@ fn groups(node: &TestNode) -> GroupServiceClient<Channel> {
     GroupServiceClient::new(node.channel.clone())
 }
 
-/// A member's first sign of life.
+/// A member's first heartbeat.
 fn joins(member: &str) -> v1::HeartbeatRequest {
     v1::HeartbeatRequest {
         stream: Some(named("a")),
         group: GROUP.into(),
         member: member.into(),
-        // Longer than another region takes to go on.
+        // Longer than a failover to another region takes.
         session_timeout_ms: 60_000,
         ..v1::HeartbeatRequest::default()
     }
 }
 
-/// Its next one.
+/// The heartbeat that a member sends after `response`.
 fn goes_on(member: &str, answer: &v1::HeartbeatResponse) -> v1::HeartbeatRequest {
     v1::HeartbeatRequest { generation: answer.generation, holds: held(answer), ..joins(member) }
 }
@@ -48,7 +48,7 @@ async fn hear(node: &TestNode, beat: v1::HeartbeatRequest) -> Result<v1::Heartbe
     groups(node).heartbeat(beat).await.map(Response::into_inner).map_err(refusal)
 }
 
-/// Commits; what is lost to the member.
+/// Commits `cursor`, and returns the partitions that the member has lost.
 async fn commit(
     node: &TestNode,
     member: &str,
@@ -66,7 +66,7 @@ async fn commit(
     groups(node).commit(request).await.map(|answer| answer.into_inner().lost).map_err(refusal)
 }
 
-/// The first event of partition 0 that a region wrote is handled.
+/// A cursor just after the first event that `region` wrote to partition 0.
 fn one_handled(stream: u64, region: u16) -> Cursor {
     let mut cursor = Cursor::start(StreamId(stream));
     cursor.set(Origin::first(RegionId(region)), Partition(0), Offset(1));
@@ -88,7 +88,7 @@ async fn delete(node: &TestNode) -> Result<(), ApiError> {
     groups(node).delete_group(request).await.map(|_| ()).map_err(refusal)
 }
 
-/// Waits until these are the stream's groups: each with the region that has it, and how many members it has.
+/// Waits until the stream's groups match `rows`, each formatted as "name active-region member-count".
 async fn until_listed(node: &TestNode, rows: &[&str]) {
     until(&format!("the groups are {rows:?}"), async || {
         let request = v1::ListGroupsRequest { stream: Some(named("a")), ..v1::ListGroupsRequest::default() };
@@ -256,7 +256,7 @@ async fn a_global_group_that_its_first_member_makes_is_one_in_all_regions() {
 
     let joined = hear(&us, global("mails", "m")).await.unwrap();
     assert_eq!(joined.partitions.len(), 2);
-    // What us has written of it may not be there yet.
+    // The group's record from us may not have been mirrored yet.
     let stands_by = hear(&eu, global("mails", "n")).await.unwrap();
     assert_eq!((stands_by.active_region.as_str(), stands_by.partitions.len()), ("us", 0));
 

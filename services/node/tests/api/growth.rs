@@ -1,4 +1,4 @@
-//! Streams that get more partitions while clients publish to them and read them.
+//! Tests of adding partitions to a stream while clients publish and read.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -28,19 +28,19 @@ fn keyed(key: &str, value: &str) -> v1::Event {
     v1::Event { key: Some(Bytes::copy_from_slice(key.as_bytes())), ..value_event(value) }
 }
 
-/// A client that keeps its producer and counts its events, and sends again what had no answer.
+/// Publishes with a fixed producer id and explicit sequence numbers, so that tests can simulate retries.
 struct Client<'a> {
     node: &'a TestNode,
     id: i64,
 }
 
 impl Client<'_> {
-    /// Where the events are: (partition, offset).
+    /// Returns the partition and offset of each event.
     async fn publish(&self, sequence: i32, events: &[v1::Event]) -> Result<Vec<(u32, u64)>, ApiError> {
         let producer = Some(v1::Producer { id: self.id, epoch: 0, sequence });
         let request = v1::PublishRequest { producer, ..publish_of("a", events.to_vec()) };
         let place = |result: &v1::EventResult| {
-            let position = position(result).expect("a part of a batch is not refused").clone();
+            let position = position(result).expect("a batch is never partly rejected").clone();
             (position.lane.unwrap().partition, position.offset)
         };
         Ok(self.node.publish(request).await?.iter().map(place).collect())
@@ -88,7 +88,7 @@ async fn a_retry_is_found_wherever_its_key_was_and_its_producer_goes_on() {
     assert_reason(client.publish(9, &pay).await, Reason::OutOfSequence, "a hole");
 }
 
-/// It knows where its keys are without asking, and counts each partition's events from 0.
+/// Simulates a client that computes partitions itself, and numbers each partition's events from 0.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_events_under_a_number_that_was_used_where_their_key_was_are_no_retry() {
     let node = TestNode::start().await;
@@ -105,7 +105,7 @@ async fn other_events_under_a_number_that_was_used_where_their_key_was_are_no_re
     assert_eq!(stored(&node, 8).await, 2);
 }
 
-/// While there was one partition all keys went together; now they do not.
+/// The keys shared the only partition before the increase, but are now spread over several.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retry_of_keys_that_parted_is_found_and_a_new_publish_of_them_is_refused() {
     let node = TestNode::start().await;
@@ -137,7 +137,7 @@ async fn events_without_a_key_stay_where_their_producer_is_known() {
     assert_eq!(stored(&node, 9).await, 4);
 }
 
-/// A client that chose the partition by key says among how many.
+/// A client that partitions by key sends the partition count that it used.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_batch_for_where_its_keys_were_is_refused_unless_it_is_there() {
     let node = TestNode::start().await;
@@ -157,15 +157,15 @@ async fn a_batch_for_where_its_keys_were_is_refused_unless_it_is_there() {
         assert_eq!(error.metadata["partitions"], "8");
     }
     assert_eq!(node.end("a", 1).await, 1);
-    // Whoever names no number, as clients did before there was one, is not asked.
+    // Older clients send no partition count, and are not checked.
     assert!(node.batch(batch(1, 0)).await.is_ok() && node.batch(batch(2, 8)).await.is_ok());
 }
 
 const KEYS: usize = 24;
 const ROUNDS_PER_COUNT: usize = 5;
 
-/// Creates stream `a` with the first partition count and grows it to the others. Under each, it publishes some rounds of one event per key,
-/// whose value is the number of the round. Returns a client and the number of events.
+/// Creates stream `a` and takes it through each partition count in `counts`. At each count, publishes several rounds of
+/// one event per key, with the round number as its value. Returns a client and the number of events.
 async fn backlog(node: &TestNode, counts: &[u32]) -> (meridian_sdk::Client, usize) {
     node.create("a", counts[0]).await;
     for (step, &count) in counts.iter().enumerate() {
@@ -186,7 +186,7 @@ async fn grow_and_publish(node: &TestNode, step: usize, count: u32) {
     }
 }
 
-/// The next round of each key.
+/// Tracks the next expected round of each key.
 #[derive(Default)]
 struct Rounds(BTreeMap<Option<Bytes>, usize>);
 
@@ -202,7 +202,7 @@ impl Rounds {
 async fn a_subscription_keeps_each_keys_order_across_growths_also_from_a_cursor() {
     let node = TestNode::start().await;
     let (client, events) = backlog(&node, &[2, 3, 6]).await;
-    // In one subscription, and in several that each resume in the middle of a batch.
+    // Read in one subscription, then in several that each resume in the middle of a batch.
     for per_subscription in [events, 45] {
         let (mut rounds, mut from) = (Rounds::default(), StartFrom::Start);
         for _ in 0..events / per_subscription {
@@ -247,7 +247,7 @@ async fn a_group_spreads_added_partitions_only_once_it_has_committed_past_the_gr
     let join =
         async || client.group_consumer("a", "g", GroupOptions::default().manual_commit()).await.unwrap();
     let (mut first, second) = (join().await, join().await);
-    // Long enough for the coordinator to take the growth as over, were it not for the backlog.
+    // Without the backlog, the coordinator would consider the partition increase complete by now.
     tokio::time::sleep(Duration::from_millis(3500)).await;
     let mut rounds = Rounds::default();
     for _ in 0..events {
@@ -262,7 +262,8 @@ async fn a_group_spreads_added_partitions_only_once_it_has_committed_past_the_gr
     }
 }
 
-/// Checks and commits a member's events until all members together have handled `events`, and this one has one of `shares` partitions.
+/// Checks a member's events until the group has handled `events` in total, and the member's partition count is one of
+/// `shares`.
 async fn handle(member: &mut GroupConsumer, rounds: &Mutex<Rounds>, events: usize, shares: &[usize]) {
     let handled = || rounds.lock().unwrap().0.values().sum::<usize>();
     while handled() < events || !shares.contains(&member.partitions().len()) {

@@ -1,29 +1,29 @@
-//! A disk that a test holds up: what the volume's thread syncs meanwhile waits, as on a disk that hangs. Small rounds, which workers write
-//! too, pass: a worker that waits would hold up the test itself.
+//! A disk wrapper that lets a test block the volume writer's syncs, simulating a hung disk. Small rounds written by
+//! worker threads still pass, because blocking a worker would block the test.
 
 use std::sync::Arc;
 
 use meridian_storage::disk::{Disk, Watch, WatchedDisk};
 use parking_lot::{Condvar, Mutex};
 
-/// The thread that writes all rounds that are not small.
+/// Name of the thread that writes all large rounds.
 const WRITER: &str = "volume-writer";
 
-/// Holds up what is synced by the volume's thread, or not.
+/// Controls whether the volume writer's syncs are blocked.
 #[derive(Clone, Default)]
 pub struct Hold(Arc<(Mutex<bool>, Condvar)>);
 
-/// While it lives, that thread syncs nothing.
+/// Blocks the volume writer's syncs until dropped.
 pub struct Held(Hold);
 
 impl Hold {
-    /// From now on.
+    /// Starts blocking syncs.
     pub fn hold(&self) -> Held {
         *self.0.0.lock() = true;
         Held(self.clone())
     }
 
-    /// Puts itself over a disk.
+    /// Wraps `disk` so that its syncs can be blocked.
     pub fn over(&self, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
         Arc::new(WatchedDisk::new(disk, Arc::new(self.clone())))
     }

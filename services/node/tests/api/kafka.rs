@@ -1,4 +1,4 @@
-//! The guarantees of the bus, as Kafka clients see them.
+//! Tests of Meridian's guarantees through the Kafka protocol.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -74,7 +74,7 @@ async fn a_producer_far_over_its_quota_waits_and_keeps_its_order() {
     })
     .await;
     let mut client = KafkaClient::connect(&node).await;
-    // Five minutes of the quota.
+    // This batch uses five minutes' worth of the quota.
     assert_eq!(client.produce("a", batch_of(&[&"x".repeat(300_000)], None), LONG_MS).await, Ok(0));
     for value in ["1", "2", "3"] {
         client.begin_produce("a", batch_of(&[value], None), -1, LONG_MS).await;
@@ -97,7 +97,7 @@ async fn a_gap_is_read_from_another_region_or_reported() {
     };
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], settings).await;
     let (mut ap, mut eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap(), nodes.pop().unwrap());
-    // us keeps the last event alone, the others keep all.
+    // Region us retains only the last event, and the others retain everything.
     let plenty = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1 << 30) };
     let region_retention = ["eu", "ap"].map(|name| (name.to_owned(), plenty)).into();
     create(&us, v1::StreamSettings { retention_bytes: Some(1), region_retention, ..Default::default() })
@@ -119,7 +119,7 @@ async fn a_gap_is_read_from_another_region_or_reported() {
         "an offset is valid in every region"
     );
 
-    // Mirrors still get dropped events from disk and from memory for a moment.
+    // Wait for physical deletion, because mirrors can briefly still read expired events from disk and memory.
     let folder = us.config.file.parent().unwrap().to_owned();
     let search =
         || Command::new("grep").args(["-rqsF", "--include=*.rounds", MISSED]).arg(&folder).status().unwrap();
@@ -137,7 +137,7 @@ async fn a_gap_is_read_from_another_region_or_reported() {
     assert_eq!(client.offset_at("us.a", EARLIEST).await, 0);
 
     ap.again().await;
-    // Otherwise eu would not ask ap again for a minute.
+    // Restart eu, which would otherwise not query ap again for a minute.
     stop(&mut eu).await;
     eu.again().await;
     assert_eq!(KafkaClient::connect(&eu).await.fetch("us.a", 2).await, Ok(vec![2, 3]));
@@ -154,7 +154,7 @@ async fn unknown_names_do_not_wait_for_a_catalog_without_a_majority() {
     let answer = KafkaClient::connect(&eu).await.call(9, request).await;
     let errors: Vec<i16> = answer.topics.iter().map(|topic| topic.error_code).collect();
     assert_eq!(errors, [0, ResponseError::UnknownTopicOrPartition.code()]);
-    // The answer is final while the node's read lease lasts, and retriable from then on.
+    // The error is final while the node's read lease lasts, and retriable after that.
     until("a publish to an unknown stream fails at once, and can be retried", async || {
         let begun = Instant::now();
         let reason = eu.publish(publish_of("none", vec![value_event("x")])).await.unwrap_err().reason;

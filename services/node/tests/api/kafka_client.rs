@@ -1,4 +1,4 @@
-//! A minimal Kafka client for partition 0 of a topic. It does not retry, so tests see each answer.
+//! A minimal Kafka client for partition 0 of a topic. It does not retry, so tests see every response.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kafka_protocol::ResponseError;
@@ -31,7 +31,7 @@ pub fn topic(name: &'static str) -> TopicName {
     TopicName(StrBytes::from_static_str(name))
 }
 
-/// One connection.
+/// A single connection to a node's Kafka listener.
 pub struct KafkaClient(TcpStream);
 
 impl KafkaClient {
@@ -51,7 +51,7 @@ impl KafkaClient {
     }
 
     async fn receive<A: Decodable + HeaderVersion>(&mut self, version: i16) -> A {
-        let length = timeout(WITHIN, self.0.read_u32()).await.expect("an answer in time").unwrap();
+        let length = timeout(WITHIN, self.0.read_u32()).await.expect("a response in time").unwrap();
         let mut frame = vec![0; length as usize];
         self.0.read_exact(&mut frame).await.unwrap();
         let mut frame = Bytes::from(frame);
@@ -64,7 +64,7 @@ impl KafkaClient {
         self.receive(version).await
     }
 
-    /// Sends a batch without waiting for its answer.
+    /// Sends a batch without waiting for the response.
     pub async fn begin_produce(&mut self, name: &'static str, batch: Bytes, acks: i16, timeout_ms: i32) {
         let partition = PartitionProduceData::default().with_records(Some(batch));
         let data = TopicProduceData::default().with_name(topic(name)).with_partition_data(vec![partition]);
@@ -72,7 +72,7 @@ impl KafkaClient {
         self.send(PRODUCE_VERSION, request.with_topic_data(vec![data])).await;
     }
 
-    /// The offset of the oldest unanswered batch.
+    /// Receives the next produce response and returns its base offset.
     pub async fn produced(&mut self) -> Result<i64, ResponseError> {
         let answer: <ProduceRequest as Request>::Response = self.receive(PRODUCE_VERSION).await;
         let partition = &answer.responses[0].partition_responses[0];

@@ -103,7 +103,7 @@ async fn teams_with_one_group_id_do_not_share_a_group_unless_they_share_a_stream
     assert_eq!(visible_members(&mut search).await, 1);
     assert_eq!(visible_members(&mut connect(&node, &owners_key(&node)).await).await, 2);
 
-    // A second account of the same service, as while its credentials are replaced.
+    // A second account for the same service, as during a credential rotation.
     let mut successor = team(&node, "invoices-v2", "default/orders@app").await;
     let joining = tokio::spawn(async move { join(&mut successor, "orders").await });
     let rebalance = ResponseError::RebalanceInProgress.code();
@@ -132,7 +132,7 @@ async fn a_refused_join_is_in_the_audit_log() {
             }
         }
     };
-    let record = tokio::time::timeout(WITHIN, refusal).await.expect("a refusal is recorded");
+    let record = tokio::time::timeout(WITHIN, refusal).await.expect("the rejection is recorded");
     assert_eq!(record.principal.as_deref(), Some("service:mails"));
     assert_eq!(record.on.as_deref(), Some("default/orders@app"));
 }

@@ -1,4 +1,4 @@
-//! What would be lost with a region: a right number, or none.
+//! Tests the report of events that would be lost if a region failed.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ async fn lag(node: &TestNode) -> v1::GetLagResponse {
     node.cluster().get_lag(v1::GetLagRequest {}).await.unwrap().into_inner()
 }
 
-/// Whether the node knows that nothing would be lost with its region.
+/// Whether the node reports that no events would be lost with its region.
 async fn is_safe(node: &TestNode) -> bool {
     lag(node).await.at_risk == Some(v1::AtRisk::default())
 }

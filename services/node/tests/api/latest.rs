@@ -1,4 +1,4 @@
-//! Where a stream ends now: behind everything that was acknowledged before it was asked.
+//! Tests that a stream's latest cursor is past every event acknowledged before the request.
 
 use meridian_types::{Cursor, Offset, Origin, Partition, RegionId};
 use meridian_wire::{Reason, v1};
@@ -24,7 +24,7 @@ async fn what_was_acknowledged_is_before_the_latest_position() {
     let (empty, cursor) = latest(&node, "a").await.unwrap();
     assert_eq!((empty.stream_id, empty.partitions, empty.confirmed), (stream.id, 2, Some(us.into())));
     assert_eq!(cursor, Cursor::start(meridian_types::StreamId(stream.id)));
-    // At once, after each: nothing is waited for in between.
+    // Query immediately after each publish, without waiting.
     for end in 1..=50 {
         node.fill("a", (end % 2) as u32, &["x"]).await;
         node.fill("other", (end % 8) as u32, &["x"]).await;

@@ -1,4 +1,4 @@
-//! The latest event of each key, and then what comes.
+//! Tests of latest-by-key reads, which return the latest event of each key and then follow new events.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tonic::Streaming;
 
 use crate::support::*;
 
-/// A key and its value; none: it was deleted.
+/// A key and its value. A `None` value is a tombstone.
 type Given = (Option<Bytes>, Option<Bytes>);
 
 fn given(key: &'static str, value: Option<&'static str>) -> Given {
@@ -40,17 +40,17 @@ impl Reader {
             ..v1::SubscribeStart::default()
         };
         let mut reader = Self(node.events().read(start).await.unwrap().into_inner());
-        let Ok(Response::Started(started)) = reader.next().await else { panic!("first of all it starts") };
+        let Ok(Response::Started(started)) = reader.next().await else { panic!("the first response must be `Started`") };
         assert!(started.latest_by_key, "it says that it does so");
         reader
     }
 
     async fn next(&mut self) -> Result<Response, ApiError> {
-        let answer = tokio::time::timeout(WITHIN, self.0.message()).await.expect("an answer in time");
-        answer.map(|answer| answer.expect("it goes on").response.unwrap()).map_err(refusal)
+        let answer = tokio::time::timeout(WITHIN, self.0.message()).await.expect("a response in time");
+        answer.map(|answer| answer.expect("the stream stays open").response.unwrap()).map_err(refusal)
     }
 
-    /// What comes until all was given, in order of the keys, and the cursor there.
+    /// Reads until caught up. Returns the entries sorted by key, and the cursor.
     async fn all(&mut self) -> (Vec<Given>, From) {
         let (mut all, mut read) = (Vec::new(), BTreeMap::new());
         let mut pass = |lane: Option<v1::Lane>, first, next| {
@@ -91,7 +91,7 @@ async fn a_reader_gets_the_latest_event_of_each_key_and_then_what_comes() {
         (given("1", Some("old")), given("2", Some("b")), given("3", Some("c")), given("1", Some("a")));
     publish(us, &[old, b.clone(), keyless.clone(), c, a]).await;
     publish(us, &[given("3", None)]).await;
-    // Their clocks are one here, and count milliseconds.
+    // The regions share one clock here, with millisecond resolution.
     tokio::time::sleep(Duration::from_millis(5)).await;
     let newer = given("1", Some("from eu"));
     publish(eu, std::slice::from_ref(&newer)).await;
@@ -108,7 +108,7 @@ async fn a_reader_gets_the_latest_event_of_each_key_and_then_what_comes() {
     let (gone, d) = (given("2", None), given("4", Some("d")));
     publish(us, &[gone.clone(), d.clone()]).await;
     assert_eq!(reader.all().await.0, [gone.clone(), d.clone()]);
-    // Who comes back has what is deleted by now.
+    // A resumed reader receives the tombstones written since its cursor.
     let mut back = Reader::open(us, "a", Some(cursor), Format::Unspecified).await;
     assert_eq!(back.all().await.0, [gone, d.clone()]);
     let mut events = Reader::open(us, "a", None, Format::Events).await;

@@ -1,4 +1,4 @@
-//! The client interface of a real node, as a client meets it: one region, one node, in this process.
+//! Integration tests of the client API, against real nodes that run in the test process.
 
 mod access;
 mod any_node;

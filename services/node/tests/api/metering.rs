@@ -1,4 +1,4 @@
-//! Metering on a real node, in windows of a second: what is counted, what is not, and what outlives a restart.
+//! Tests of metering with one-second windows: which usage is counted, and that it survives a restart.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,19 +16,19 @@ use crate::support::*;
 
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// Of a node that does not ask who calls.
+/// An admin client for a node without authentication.
 fn admin(node: &TestNode) -> Admin {
     let endpoints = vec![format!("http://{}", node.config.listen.client)];
     Client::connect(endpoints, ClientOptions::default()).unwrap().admin()
 }
 
-/// Begins, and waits until every shard was read.
+/// Starts metering and waits until every shard has been read.
 async fn start_metering(admin: &Admin) {
     until("metering begins", async || admin.start_metering(WINDOW).await.is_ok()).await;
     sealed(admin).await;
 }
 
-/// Waits until the present window and the next are sealed in all regions: all that has happened is told by then.
+/// Waits until the current and the next window are sealed in all regions, so that all usage so far has been reported.
 async fn sealed(admin: &Admin) {
     let through = MidMonthClock.now().0 + 1000;
     until("the windows are sealed", async || {
@@ -38,7 +38,7 @@ async fn sealed(admin: &Admin) {
     .await;
 }
 
-/// What a stream has used of a meter, by something.
+/// A stream's usage of `meter`, grouped by the dimension `by`.
 async fn used_by(admin: &Admin, stream: &str, meter: &str, by: &str) -> BTreeMap<String, u64> {
     let (tenant, stream, by) = ("default".to_owned(), stream.to_owned(), vec![by.to_owned()]);
     let rows =
@@ -51,12 +51,12 @@ async fn used(admin: &Admin, stream: &str, meter: &str) -> u64 {
     used_by(admin, stream, meter, "region").await.values().sum()
 }
 
-/// The bytes that a stream's lanes hold.
+/// Total size of a stream's lanes.
 async fn stored(admin: &Admin, stream: &str) -> u64 {
     admin.list_lanes(stream).await.unwrap().iter().map(|lane| lane.bytes).sum()
 }
 
-/// Reads a stream from its start. How many bytes came.
+/// Reads a stream from the start and returns the number of bytes received.
 async fn read_all(node: &TestNode, stream: &str) -> u64 {
     let (batches, _) = Reader::open(node, stream, earliest(), PLENTY).await.all().await;
     batches.iter().map(|batch| batch.batch.len() as u64).sum()
@@ -91,7 +91,7 @@ async fn ingress_is_what_was_stored_since_metering_began_and_a_retry_counts_once
     assert_eq!(used(&admin, "old", "ingress").await, stored(&admin, "old").await - before);
     assert_eq!(used(&admin, "new", "ingress").await, batch.len() as u64);
     assert_eq!(used(&admin, "new", "transfer").await, 0);
-    // What was there before takes room all the same.
+    // Events from before metering started still count as storage.
     assert!(used(&admin, "old", "storage").await >= before);
     assert!(used(&admin, "old", "streams").await > 0);
     assert_no_alarm(&admin).await;
@@ -124,7 +124,7 @@ async fn what_goes_in_and_out_is_its_principals() {
     let read = [("service:depot".to_owned(), 2 * bytes), ("user:owner".to_owned(), bytes)];
     assert_eq!(by_principal("egress").await, read.into());
     assert_eq!(by_principal("requests").await["service:shop"], 1);
-    // The audit stream has grown meanwhile, and that of usage.
+    // The audit and usage streams have grown too, but are not billed.
     let all = v1::GetUsageRequest { by: vec!["tenant".into()], ..Default::default() };
     let rows = owner.usage(all).await.unwrap().rows;
     assert_eq!(rows.iter().map(|row| row.keys[0].as_str()).collect::<Vec<_>>(), ["default"]);
@@ -209,7 +209,7 @@ async fn a_restart_loses_nothing_and_counts_nothing_twice() {
     assert_no_alarm(&us).await;
 }
 
-/// When the first reading in system/usage was taken in which a lane has so many bytes.
+/// The time of the first reading in `system/usage` that shows a lane of `bytes` bytes.
 async fn first_read_at(node: &TestNode, bytes: u64) -> Option<u64> {
     let stream =
         Some(v1::StreamRef { tenant: "system".into(), stream: meridian_access::USAGE_STREAM.into() });

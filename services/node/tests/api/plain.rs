@@ -1,4 +1,4 @@
-//! What gRPC clients get that nothing was set for, and that have no decoder for batches.
+//! Tests with plain gRPC clients that use default settings and cannot decode batches.
 
 use std::time::Duration;
 
@@ -26,17 +26,18 @@ impl Reader {
         let (requests, outgoing) = mpsc::channel(1024);
         requests.send(v1::SubscribeRequest { request: Some(In::Start(start)) }).await.unwrap();
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-        // With the limits that the library comes with: 4 MiB a message.
+        // Use tonic's default limit of 4 MiB per message.
         let answers = EventServiceClient::new(node.connect()).subscribe(outgoing).await?;
         Ok(Self { requests, answers: answers.into_inner() })
     }
 
     async fn next(&mut self) -> Response {
-        let answer = tokio::time::timeout(WITHIN, self.answers.message()).await.expect("an answer in time");
-        answer.unwrap().expect("it goes on").response.unwrap()
+        let answer = tokio::time::timeout(WITHIN, self.answers.message()).await.expect("a response in time");
+        answer.unwrap().expect("the stream stays open").response.unwrap()
     }
 
-    /// The events up to the present end, with their partitions, the cursor there, and how many marks came before.
+    /// Reads until caught up. Returns the events with their partitions, the final cursor, and the number of earlier
+    /// marks.
     async fn events(&mut self) -> (Vec<(u32, v1::StoredEvent)>, From, usize) {
         let (mut events, mut marks) = (Vec::new(), 0);
         loop {
@@ -87,7 +88,7 @@ async fn a_batch_larger_than_a_message_is_read_to_its_end_and_beyond() {
                     Response::Mark(mark) if mark.caught_up => break,
                     _ => {}
                 },
-                // It said that it takes more than it does, and got that.
+                // The client declared a higher message limit than it has, and so received an oversized message.
                 Err(status) => {
                     assert_eq!(
                         (max_message_bytes > 0, status.code()),
@@ -121,7 +122,7 @@ async fn events_are_read_without_a_decoder_for_batches() {
         ..value_event("one")
     };
     node.publish(publish_of("a", vec![event])).await.unwrap();
-    // As a client of Kafka compresses them.
+    // Compress the batch, as a Kafka client would.
     let mut builder = BatchBuilder::new(Codec::Zstd);
     for number in 0..5000u64 {
         let headers = vec![Header { key: "n".into(), value: Some(number.to_string().into()) }];
@@ -150,7 +151,7 @@ async fn events_are_read_without_a_decoder_for_batches() {
             (Some(number.to_string().as_bytes()), &None)
         );
     }
-    // It goes on from there, and later in the middle of a batch.
+    // Resume from the final cursor.
     let start = v1::SubscribeStart { from: Some(end), ..as_events(1 << 20) };
     let mut reader = Reader::open(&node, start).await.unwrap();
     assert_eq!(reader.events().await.0, []);
@@ -159,7 +160,7 @@ async fn events_are_read_without_a_decoder_for_batches() {
     assert_eq!(events.iter().map(|(_, event)| event.offset).collect::<Vec<_>>(), [5000]);
 }
 
-/// Who reads a long stream is given places to go on from on the way: it cannot make them.
+/// A plain client cannot build cursors, so the node must send them during a long read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_of_events_hears_where_it_is_while_they_flow() {
     let node = TestNode::start().await;
@@ -168,8 +169,8 @@ async fn a_reader_of_events_hears_where_it_is_while_they_flow() {
         node.fill("a", 0, &["x"; 20]).await;
     }
     let mut reader = Reader::open(&node, as_events(0)).await.unwrap();
-    let Response::Started(_) = reader.next().await else { panic!("first of all it starts") };
-    // A byte of credit is an event: slower than a second for all of them.
+    let Response::Started(_) = reader.next().await else { panic!("the first response must be `Started`") };
+    // Grant credit slowly, so that reading all events takes more than a second.
     let (mut offsets, mut places) = (0, Vec::new());
     while places.is_empty() {
         let credit = v1::SubscribeRequest { request: Some(In::Credit(v1::Credit { bytes: 1 << 10 })) };
@@ -194,17 +195,17 @@ async fn a_reader_of_events_hears_where_it_is_while_they_flow() {
 async fn a_quiet_subscription_gives_a_sign_of_life_before_proxies_cut_it() {
     let node = TestNode::start().await;
     node.create("a", 1).await;
-    // One that has all, and one that may take nothing.
+    // One reader is caught up, and the other has no credit.
     node.fill("a", 0, &["x"]).await;
     let mut readers = Vec::new();
     for credit in [1 << 20, 0] {
         readers.push(Reader::open(&node, as_events(credit)).await.unwrap());
     }
     readers[0].events().await;
-    let Response::Started(_) = readers[1].next().await else { panic!("first of all it starts") };
+    let Response::Started(_) = readers[1].next().await else { panic!("the first response must be `Started`") };
     let begun = std::time::Instant::now();
     for (reader, caught_up) in readers.iter_mut().zip([true, false]) {
-        let Response::Mark(mark) = reader.next().await else { panic!("nothing else is to be said") };
+        let Response::Mark(mark) = reader.next().await else { panic!("only a mark is expected") };
         assert_eq!(mark.caught_up, caught_up);
         assert!(begun.elapsed() > Duration::from_secs(15), "no more often than it takes");
     }

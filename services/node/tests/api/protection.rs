@@ -1,4 +1,4 @@
-//! Deletion protection of groups and queues.
+//! Tests of deletion protection for groups and queues.
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{DeleteGroupsRequest, GroupId};
@@ -30,7 +30,7 @@ async fn protect(node: &TestNode, stream: &str, deletion_protection: Option<bool
     groups(node).update_group(request).await.unwrap().into_inner().changed
 }
 
-/// `None`: the group cannot be read.
+/// Returns `None` if the group cannot be read.
 async fn is_protected(node: &TestNode, stream: &str) -> Option<bool> {
     let request = v1::GetGroupRequest { stream: Some(named(stream)), group: GROUP.into() };
     Some(groups(node).get_group(request).await.ok()?.into_inner().group?.deletion_protection)

@@ -1,4 +1,4 @@
-//! What a publish answers.
+//! Tests of publish responses.
 
 use bytes::Bytes;
 use meridian_types::{Partition, partition_for_key};
@@ -48,7 +48,7 @@ async fn every_event_is_answered_with_its_place() {
     }
 }
 
-/// One partition's trouble is not the others': each event has its own result.
+/// An error in one partition does not affect the others, because each event has its own result.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_publish_that_fails_in_part_says_so_event_by_event() {
     let node = TestNode::start().await;
@@ -70,7 +70,7 @@ async fn a_publish_that_fails_in_part_says_so_event_by_event() {
     }
 }
 
-/// Batches of one stream are answered by their numbers, and keep their order in each lane.
+/// Responses are matched by request id, and batches keep their order within each lane.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelined_batches_keep_their_order() {
     let node = TestNode::start().await;
@@ -97,7 +97,7 @@ async fn pipelined_batches_keep_their_order() {
     assert_eq!(got, expected);
 }
 
-/// However many messages go over one stream, and however long the names, nothing of the budget stays behind.
+/// No budget leaks, however many messages a call sends and however long the stream name is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_stream_of_batches_gives_back_all_that_it_took() {
     let node = TestNode::start_with(|config| {

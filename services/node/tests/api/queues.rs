@@ -1,4 +1,4 @@
-//! Work queues as workers meet them.
+//! Tests of the work queue API.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ fn groups(node: &TestNode) -> GroupServiceClient<Channel> {
     GroupServiceClient::new(node.channel.clone())
 }
 
-/// What a worker wants: one event, for which it waits.
+/// A request that waits for one event.
 fn wish(worker: &str) -> v1::ReceiveRequest {
     v1::ReceiveRequest {
         stream: Some(named("jobs")),
@@ -51,7 +51,7 @@ async fn receive(
     mut queues: QueueServiceClient<Channel>,
     wish: v1::ReceiveRequest,
 ) -> Result<Vec<v1::LeasedEvent>, ApiError> {
-    let answer = tokio::time::timeout(WITHIN, queues.receive(wish)).await.expect("an answer in time");
+    let answer = tokio::time::timeout(WITHIN, queues.receive(wish)).await.expect("a response in time");
     answer.map(|answer| answer.into_inner().events).map_err(refusal)
 }
 
@@ -74,7 +74,7 @@ async fn settle(
         ..v1::SettleRequest::default()
     };
     let answer = queues.settle(request).await.map_err(refusal)?.into_inner();
-    let [settled] = &answer.leases[..] else { panic!("one for each: {answer:?}") };
+    let [settled] = &answer.leases[..] else { panic!("expected one result per settlement: {answer:?}") };
     settled.error.as_ref().map_or(Ok(()), |error| Err(ApiError::from_message(error)))
 }
 
@@ -112,7 +112,7 @@ async fn each_job_is_handled_once_by_workers_that_are_all_busy() {
     let node = TestNode::start().await;
     node.create("jobs", 3).await;
     for partition in 0..3 {
-        // One batch: what is shared out are its events.
+        // Publish one batch, to show that its events are distributed individually.
         let event =
             |job| v1::Event { partition: Some(partition), ..value_event(&format!("{partition}/{job}")) };
         node.publish(publish_of("jobs", (0..40).map(event).collect())).await.unwrap();
@@ -126,7 +126,7 @@ async fn each_job_is_handled_once_by_workers_that_are_all_busy() {
                 let wish = v1::ReceiveRequest { wait_ms: 100, ..wish(&format!("worker-{number}")) };
                 let Some(leased) = receive(queues.clone(), wish).await.unwrap().pop() else { continue };
                 if handled.is_empty() {
-                    // Nobody has settled anything yet.
+                    // Wait until every worker has a job before any is settled.
                     tokio::time::timeout(WITHIN, all_have_one.wait()).await.expect("six workers have a job");
                 }
                 assert_eq!(leased.tries, 1);
@@ -194,7 +194,7 @@ async fn a_queue_goes_on_after_a_start_before_anybody_asks() {
     until("its last try is over", async || stored(&node, "dead").await.len() == 1).await;
 }
 
-/// All that is in a stream.
+/// Reads all events of a stream.
 async fn stored(node: &TestNode, stream: &str) -> Vec<v1::StoredEvent> {
     let start = v1::SubscribeStart {
         stream: Some(named(stream)),
@@ -204,8 +204,8 @@ async fn stored(node: &TestNode, stream: &str) -> Vec<v1::StoredEvent> {
     let mut answers = node.events().read(start).await.unwrap().into_inner();
     let mut all = Vec::new();
     loop {
-        let answer = tokio::time::timeout(WITHIN, answers.message()).await.expect("an answer in time");
-        match answer.unwrap().expect("it goes on").response.unwrap() {
+        let answer = tokio::time::timeout(WITHIN, answers.message()).await.expect("a response in time");
+        match answer.unwrap().expect("the stream stays open").response.unwrap() {
             Response::Events(events) => all.extend(events.events),
             Response::Mark(mark) if mark.caught_up => return all,
             _ => {}
@@ -244,7 +244,7 @@ async fn what_cannot_be_handled_is_in_the_dead_letters_once_and_can_be_tried_ane
     for tries in 1..=2 {
         let mut leased = one(&node, wish("a")).await;
         if value(&leased) == b"impossible" {
-            // The other one waits to be tried again, and this one came before it.
+            // This job arrived first, while the failing one waits for its retry.
             settle(queues(&node), &leased, Outcome::Reject("no such customer".into())).await.unwrap();
             leased = one(&node, wish("a")).await;
         }
@@ -293,7 +293,7 @@ async fn what_cannot_be_handled_is_in_the_dead_letters_once_and_can_be_tried_ane
     assert_eq!(state_at(&node, 0).await, State::Done);
 }
 
-/// How many events are tried anew, and how many are not kept any more.
+/// Returns the number of events redriven and the number no longer retained.
 async fn redrive(node: &TestNode, call_id: &'static str) -> (u32, u32) {
     let request = v1::RedriveRequest {
         stream: Some(named("jobs")),
@@ -349,7 +349,7 @@ async fn dead_letters_that_their_stream_has_dropped_do_not_count() {
     for letters in 1..=2 {
         let leased = one(&node, wish("a")).await;
         settle(queues(&node), &leased, Outcome::Reject("never".into())).await.unwrap();
-        // In a batch of its own, as these go whole.
+        // Keep each dead letter in its own batch, because trims delete whole batches.
         until("it is in the dead letters", async || stored(&node, "dead").await.len() == letters).await;
     }
     for (first, left) in [(1, 1), (2, 0)] {
@@ -367,7 +367,7 @@ async fn who_waits_for_events_hears_that_their_stream_was_deleted() {
     node.create("jobs", 1).await;
     put(&node, v1::QueueSettings::default()).await;
     let waits = tokio::spawn(receive(queues(&node), wish("a")));
-    // Otherwise it asks for a stream that is gone already.
+    // Let the request start waiting before the stream is deleted.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let delete = v1::DeleteStreamRequest { stream: Some(named("jobs")), ..Default::default() };
     node.streams().delete_stream(delete).await.unwrap();
@@ -400,7 +400,7 @@ async fn a_node_without_room_for_more_events_says_so_until_it_has_some() {
     until("there is room again", async || more().await.is_ok_and(|events| !events.is_empty())).await;
 }
 
-/// Of the only partition.
+/// The queue state of the event at `offset` in partition 0.
 async fn state_at(node: &TestNode, offset: u64) -> State {
     let origin = Some(v1::Origin { region: 1, incarnation: 1 });
     let request = v1::GetQueuedEventRequest {

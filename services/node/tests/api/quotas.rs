@@ -1,4 +1,4 @@
-//! Quotas as clients meet them. Times are only ever bounds that a slow machine cannot break: nothing passes sooner than its quota allows.
+//! Tests of quota enforcement. Timing assertions are only lower bounds, so a slow machine cannot break them.
 
 use std::time::{Duration, Instant};
 
@@ -40,7 +40,8 @@ async fn standing(admin: &Admin) -> v1::QuotaStanding {
     admin.list_quotas(v1::ListQuotasRequest::default()).await.unwrap().quotas.remove(0)
 }
 
-/// Sets the only quota, with limits that it did not have, and waits until the node goes by it.
+/// Sets the only quota and waits until the node enforces it. The set of limited fields must differ from the previous
+/// quota's.
 async fn set(admin: &Admin, quota: v1::Quota) {
     admin.put_quota(quota.clone()).await.unwrap();
     let limited = |quota: &v1::Quota| {
@@ -87,7 +88,7 @@ async fn a_call_is_told_which_quota_by_how_much_and_until_when() {
     let admin = client(&node).admin();
     node.create("orders", 1).await;
     set(&admin, ingress(100)).await;
-    node.publish(sized("orders", 100 * KIB)).await.expect("larger than the burst, and paid for afterwards");
+    node.publish(sized("orders", 100 * KIB)).await.expect("a publish may exceed the burst, and is charged afterwards");
     let error =
         assert_reason(node.publish(sized("orders", 1)).await, Reason::QuotaExceeded, "it is not paid");
     let facts = ["subject", "quota", "limit"].map(|key| error.metadata[key].as_str());
@@ -182,7 +183,7 @@ async fn a_reader_is_slowed_and_not_cut_off_and_goes_on_when_the_quota_does() {
         assert_eq!(next_batch(&mut answers).await.base_offset, offset);
     }
     assert!(began.elapsed() >= Duration::from_secs(2));
-    node.publish(sized("orders", 1)).await.expect("publishing goes on");
+    node.publish(sized("orders", 1)).await.expect("publishing is not throttled");
     lift(&admin).await;
     assert_eq!(next_batch(&mut answers).await.base_offset, 2);
 }
@@ -233,7 +234,7 @@ async fn readers_that_take_nothing_leave_the_nodes_memory_to_other_tenants() {
         node.publish(sized("orders", 900 * KIB)).await.unwrap();
     }
     set(&admin, egress(1 << 30)).await;
-    // Each would hold a batch or more: together more than there is.
+    // Each reader would hold at least one batch, which together exceeds the delivery budget.
     let mut stuck = Vec::new();
     for _ in 0..24 {
         stuck.push(read(node.connect(), named("orders")).await);

@@ -1,5 +1,5 @@
-//! What a node gives the other nodes of its region of its own replicas, on the peer listener: to no stranger, and no more than it
-//! serves itself.
+//! Tests of `ReadService`, through which nodes of a region read each other's replicas. It serves only known peers, and
+//! only local shards.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ fn client(node: &TestNode) -> ReadServiceClient<Channel> {
     ReadServiceClient::new(endpoint.connect_lazy())
 }
 
-/// As the node would ask itself: the only one that its region knows.
+/// A call header that identifies the node to itself, because it is the only member of its region.
 async fn call(node: &TestNode) -> v1::ReadCall {
     let topology = node.cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();
     let from = v1::Hello {
@@ -92,7 +92,7 @@ async fn what_it_serves_is_read_listed_digested_and_watched_and_the_rest_is_name
     let found: Vec<_> = extents.lanes.iter().map(|extent| (extent.start, extent.end, extent.at)).collect();
     assert_eq!(found, [(0, 3, Some(3))]);
 
-    // The only replica of each is a majority of its set; what it does not lead is not confirmed.
+    // A single replica is its own majority. Shards that the node does not lead are not confirmed.
     let request = v1::ReadLatestRequest { call: call.clone(), stream_id: stream.id, shards: shards.clone() };
     assert_eq!(client.read_latest(request).await.unwrap().into_inner(), extents);
 
@@ -120,7 +120,8 @@ async fn what_it_serves_is_read_listed_digested_and_watched_and_the_rest_is_name
     let request = v1::DigestLaneRequest { stream: Some(named("a")), lane, start: 0, end: 3 };
     assert_eq!(node.cluster().digest_lane(request).await.unwrap().into_inner(), digest);
 
-    // Many at once, on the way through to the end; of what it does not serve it says so, and operators hear the same.
+    // Digest several ranges at once. Lanes that the node does not serve are reported as unreachable, also by
+    // `ClusterService`.
     let range = |lane| v1::LaneRange { lane, start: 0, end: 3, of_batches: false };
     let request =
         v1::ReadDigestsRequest { call: call.clone(), ranges: vec![range(nowhere), range(lane), range(lane)] };
@@ -141,14 +142,14 @@ async fn what_it_serves_is_read_listed_digested_and_watched_and_the_rest_is_name
     let refused = node.cluster().digest_lanes(request).await.map(drop).map_err(refusal);
     assert_eq!(refused.unwrap_err().reason, meridian_wire::Reason::InvalidArgument);
 
-    // Watched, it says what it serves, and then what has grown, of this stream alone.
+    // A watch first lists the local shards, then reports the lanes of this stream that have grown.
     let (requests, queued) = mpsc::channel(4);
     let watch = v1::WatchLanesRequest { call, stream_id: stream.id, watch: shards, leave: vec![] };
     requests.send(watch).await.unwrap();
     let mut news = client.watch_lanes(ReceiverStream::new(queued)).await.unwrap().into_inner();
     let mut next = async || {
-        let answer = tokio::time::timeout(WITHIN, news.message()).await.expect("news in time");
-        answer.unwrap().expect("it goes on")
+        let answer = tokio::time::timeout(WITHIN, news.message()).await.expect("an update in time");
+        answer.unwrap().expect("the watch stays open")
     };
     let told = next().await;
     let grown: Vec<v1::Lane> = vec![];
@@ -158,7 +159,7 @@ async fn what_it_serves_is_read_listed_digested_and_watched_and_the_rest_is_name
     let told = next().await;
     let lanes: Vec<u32> = told.grown.iter().map(|lane| lane.partition).collect();
     assert_eq!((lanes, told.here.len()), (vec![1], 0));
-    // What was left is no more told of.
+    // A shard that was removed from the watch is no longer reported.
     let no = shard_of(StreamId(stream.id), Partition(1), SHARDS);
     let left = ShardId { origin: Origin::first(RegionId(1)), no };
     let other =
@@ -175,7 +176,7 @@ async fn what_it_serves_is_read_listed_digested_and_watched_and_the_rest_is_name
     node.streams().update_stream(update).await.unwrap();
     let leave = v1::WatchLanesRequest { leave: refs(&[left]), ..v1::WatchLanesRequest::default() };
     requests.send(leave).await.unwrap();
-    // It is heard once the watch of another is answered.
+    // The response to another watch request confirms that the removal has been processed.
     let again = refs(&shards_without(left)[..1]);
     let watch = v1::WatchLanesRequest { watch: again.clone(), ..v1::WatchLanesRequest::default() };
     requests.send(watch).await.unwrap();
@@ -186,7 +187,7 @@ async fn what_it_serves_is_read_listed_digested_and_watched_and_the_rest_is_name
     assert_eq!(told.grown.iter().map(|lane| lane.partition).collect::<Vec<_>>(), [other]);
 }
 
-/// What digests come to, by their ranges; what is said before the end is how far they are.
+/// Collects the digest outcomes by range index, ignoring progress messages.
 async fn digested(mut answers: Streaming<v1::DigestLanesResponse>) -> BTreeMap<u32, Outcome> {
     let mut all = BTreeMap::new();
     while let Some(answer) = tokio::time::timeout(WITHIN, answers.message()).await.unwrap().unwrap() {

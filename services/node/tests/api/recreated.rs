@@ -1,4 +1,4 @@
-//! A stream that is deleted and created again while somebody publishes to it, or reads it.
+//! Tests of a stream that is deleted and recreated while clients publish to it or read it.
 
 use meridian_sdk::{
     Client, ClientOptions, ConsumeError, ConsumerOptions, Event, Item, PublisherOptions, StartFrom,
@@ -39,7 +39,7 @@ async fn who_says_which_stream_it_means_hears_that_it_is_another_now() {
     assert!(error.message.contains("deleted and created again"), "{error}");
     let meant = v1::PublishBatchesRequest { stream_id: old, ..batch(1) };
     assert_reason(node.batch(meant).await, StreamRecreated, "a batch");
-    // Who does not say it gets what it has always got, and is told why.
+    // A client that sends no stream id gets the same error as before, with an explanation.
     let error =
         assert_reason(node.batch(batch(1)).await, ProducerExpired, "a batch of a producer that began before");
     assert!(error.message.contains("deleted and created again"), "{error}");

@@ -1,4 +1,4 @@
-//! Bad input: each has its code, its reason and, where waiting helps, its time; and leaves no trace.
+//! Tests that invalid requests fail with the right code, reason and retry delay, and have no side effects.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -18,7 +18,7 @@ use crate::support::*;
 
 const STREAM: &str = "orders";
 
-/// A node with a stream of 2 partitions, that holds one event in partition 0.
+/// Starts a node with a two-partition stream that has one event in partition 0.
 async fn node() -> TestNode {
     let node = TestNode::start().await;
     node.create(STREAM, 2).await;
@@ -188,7 +188,7 @@ async fn events_and_batches_over_the_limit() {
     let batch = build(Codec::None, wide, &[EVENT_BYTES + 1]);
     assert_reason(node.batch(batch_request(STREAM, 0, batch)).await, EventTooLarge, "in a batch");
 
-    // Just over the limit: the walk finds it. Far over: the message is refused before it has come.
+    // Validation catches a batch just over the limit. One far over it is rejected before it is fully received.
     for last in [1 << 10, EVENT_BYTES] {
         let mut sizes = vec![EVENT_BYTES; BATCH_BYTES / EVENT_BYTES];
         sizes.push(last);
@@ -206,7 +206,7 @@ async fn events_and_batches_over_the_limit() {
         assert!(bomb.len() < 4 << 20, "{codec} packs it into {}", bomb.len());
         assert_reason(node.batch(batch_request(STREAM, 0, bomb)).await, BatchTooLarge, "a bomb");
     }
-    // Two bytes an event: what is small on the wire must not be large in memory.
+    // An empty event is two bytes on the wire, and must not expand into a large allocation.
     let many = publish_of(STREAM, vec![v1::Event::default(); 10_001]);
     assert_reason(node.publish(many).await, InvalidArgument, "too many events");
     let headers = vec![v1::Header::default(); 1_000_000];
@@ -228,7 +228,7 @@ async fn events_and_batches_over_the_limit() {
     assert_eq!(node.end(STREAM, 1).await, 8);
 }
 
-/// Makes the CRC right again, as a liar would.
+/// Recomputes the CRC after a batch has been tampered with.
 fn seal(batch: &mut [u8]) {
     let crc = crc32c::crc32c(&batch[ATTRIBUTES..]);
     batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
@@ -306,7 +306,7 @@ async fn batches_that_are_cut_or_lie() {
         assert_reason(node.batch(batch_request(STREAM, 0, batch)).await, BadBatch, what);
         assert_unchanged(&node, what).await;
     }
-    // One bad batch stops nothing: what comes after it on the same stream is taken.
+    // A bad batch does not end the call, and later batches are accepted.
     let requests = [good.slice(..20), good.clone(), good.slice(..70), good.clone()];
     let requests: Vec<_> = (0..)
         .zip(requests)
@@ -326,7 +326,7 @@ async fn batches_that_are_cut_or_lie() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn durability_that_is_not_offered_is_not_ignored() {
     let node = node().await;
-    // There is one region.
+    // The cluster has only one region.
     for durability in [regions(2), regions(5)] {
         let publish =
             v1::PublishRequest { durability: Some(durability), ..publish_of(STREAM, vec![value_event("x")]) };
@@ -421,7 +421,7 @@ async fn producers_out_of_turn() {
     assert_eq!((error.reason.code(), error.metadata["epoch"].as_str()), (Code::FailedPrecondition, "1"));
     assert_eq!(node.end(STREAM, 1).await, 4);
 
-    // The same over Publish.
+    // The same checks apply to unary `Publish`.
     let producer = |epoch, sequence| Some(v1::Producer { id, epoch, sequence });
     let publish = |producer, events: Vec<v1::Event>| {
         node.publish(v1::PublishRequest { producer, ..publish_of(STREAM, events) })
@@ -441,12 +441,12 @@ async fn producers_out_of_turn() {
     assert_eq!(node.end(STREAM, 1).await, 5);
 }
 
-/// Past its deadline a publish is neither forgotten nor doubled: only the answer is given up.
+/// A publish that misses its deadline is neither lost nor duplicated. Only its response is abandoned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn past_the_deadline_only_the_answer_is_lost() {
     let node = node().await;
     let id = node.producer().await;
-    // So much is written by the thread that is held up.
+    // A value this large is written by the stalled writer thread.
     let value = "x".repeat(100_000);
     for sequence in 0..3 {
         let request = |deadline_ms| v1::PublishRequest {
@@ -465,7 +465,7 @@ async fn past_the_deadline_only_the_answer_is_lost() {
     assert_eq!(node.end(STREAM, 1).await, 3, "each once");
 }
 
-/// More than the node has places for, and more than it has room for: told to come back, and when.
+/// Requests beyond the node's limits are rejected with a retry delay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_than_there_is_room_for_is_told_when_to_come_back() {
     let node = TestNode::start_with(|config| {
@@ -488,14 +488,14 @@ async fn more_than_there_is_room_for_is_told_when_to_come_back() {
         (error.reason.code(), error.retry_after),
         (Code::ResourceExhausted, Some(Duration::from_secs(5)))
     );
-    // Streams that say nothing take the places that are left.
+    // Idle streams use up the remaining request slots.
     let mut idle = Vec::new();
     until("two more places", async || {
         let (requests, outgoing) = tokio::sync::mpsc::channel::<v1::PublishBatchesRequest>(1);
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         match node.events().publish_batches(outgoing).await {
             Ok(answers) => idle.push((requests, answers)),
-            // The place of the one that was refused is given back in a moment.
+            // The rejected call's slot is released shortly.
             Err(status) => assert_eq!(refusal(status).reason, Overloaded),
         }
         idle.len() == 2
@@ -514,7 +514,7 @@ async fn more_than_there_is_room_for_is_told_when_to_come_back() {
     }
 }
 
-/// Announces a message of 8 MiB, sends the beginning of it, and no more.
+/// A request body that announces an 8 MiB message but sends only its start.
 struct Half(Option<Bytes>);
 
 impl http_body::Body for Half {
@@ -532,7 +532,7 @@ impl http_body::Body for Half {
     }
 }
 
-/// Room that was taken by announcing a message is given to others if the message does not come.
+/// Budget reserved for an announced message is released if the message never arrives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_that_never_comes_whole_does_not_keep_its_room() {
     let node = TestNode::start_with(|config| {
@@ -541,7 +541,7 @@ async fn a_message_that_never_comes_whole_does_not_keep_its_room() {
     .await;
     node.create(STREAM, 1).await;
     let mut begin = vec![0];
-    // With what is taken for the batches that may be made of it: half of all there is.
+    // With the reserve for building batches, this is half of the budget.
     begin.extend_from_slice(&(8 * 1024 * 1024 - 64 * 1024u32).to_be_bytes());
     begin.resize(1000, 7);
     let mut halves = Vec::new();
@@ -567,7 +567,7 @@ async fn a_message_that_never_comes_whole_does_not_keep_its_room() {
     assert_eq!(error.retry_after, Some(Duration::from_millis(250)));
     assert_eq!(error.metadata["limit_bytes"], (16 << 20).to_string());
     for half in halves {
-        let status = tokio::time::timeout(WITHIN, half).await.expect("it is given up").unwrap();
+        let status = tokio::time::timeout(WITHIN, half).await.expect("the node times out the request").unwrap();
         assert_eq!(refusal(status).reason, Overloaded);
     }
     assert!(publish().await.is_ok());

@@ -1,4 +1,4 @@
-//! A node that has stopped has closed everything it opened, so it can start again at once in the same process.
+//! Tests that a stopped node closes everything it opened, so that it can restart immediately in the same process.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -28,7 +28,7 @@ fn replicated_batch(deadline_ms: u64) -> v1::PublishBatchesRequest {
     }
 }
 
-/// Stops the node and checks that this process has no file of its data folder open.
+/// Stops the node and checks that this process has no open files in its data directory.
 async fn stop(node: &mut TestNode) {
     node.tell_to_stop();
     node.stopped().await;
@@ -70,7 +70,7 @@ async fn lease_event(node: &TestNode, queue: &str) {
     .await;
 }
 
-/// A connection to the Kafka listener on which a request has been answered.
+/// Opens a Kafka connection and completes one request on it.
 async fn kafka_connection(node: &TestNode) -> TcpStream {
     // Length, ApiVersions, version 0, correlation id 7, empty client id.
     const REQUEST: [u8; 14] = [0, 0, 0, 10, 0, 18, 0, 0, 0, 0, 0, 7, 0, 0];

@@ -1,4 +1,4 @@
-//! What a load balancer and a tool find: health, reflection, topology.
+//! Tests of the services that load balancers and tools use: health, reflection and topology.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +45,7 @@ async fn reflection_health_and_topology() {
         "meridian.v1.StreamService",
     ];
     assert_eq!(names, BTreeSet::from(served));
-    // Health by each of these names, and of no other.
+    // The health service knows exactly these service names.
     let mut health = HealthClient::new(node.channel.clone());
     for service in served {
         let request = HealthCheckRequest { service: service.to_owned() };

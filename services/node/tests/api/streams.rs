@@ -1,4 +1,4 @@
-//! Streams: created, read, listed, changed, deleted.
+//! Tests of creating, reading, listing, updating and deleting streams.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -70,7 +70,7 @@ async fn a_streams_life() {
     assert_reason(node.streams().delete_stream(delete).await.map_err(refusal), StreamNotFound, "twice");
     let publish = node.publish(publish_of("a", vec![value_event("x")])).await;
     assert_reason(publish, StreamNotFound, "publish after the deletion");
-    // The same name again is another stream.
+    // Reusing the name creates a different stream.
     let made = node.create("a", 5).await;
     assert!(made.id > stream.id, "ids are never used again");
     assert_eq!(node.end("a", 4).await, 0, "and it is empty");
@@ -137,7 +137,7 @@ async fn what_goes_of_a_stream_is_known_beforehand() {
     assert_eq!(retention(None).await.unwrap().retention_ms, Some(604_800_000));
 }
 
-/// A publisher's open stream hears of a deletion, and of a partition that is new.
+/// An open `PublishBatches` call sees new partitions and the stream's deletion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_stream_of_batches_follows_the_catalog() {
     let node = TestNode::start().await;
@@ -274,7 +274,7 @@ async fn deletion_protection_holds_until_an_update_turns_it_off() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_update_is_visible_at_every_reachable_node_when_it_returns() {
-    // ap hears of each change later than the node that makes it.
+    // Region ap receives each change later than the node that makes it.
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], |config| {
         config.raft = meridian_node::config::RaftSection::default();
         let round_trip = meridian_node::config::Span::millis(100);
@@ -300,7 +300,7 @@ async fn an_update_is_visible_at_every_reachable_node_when_it_returns() {
 
     nodes[2].tell_to_stop();
     nodes[2].stopped().await;
-    // A node is waited for a second before it counts as unreachable, but not beyond the caller's deadline.
+    // An update waits up to a second for an unreachable node, but not beyond the caller's deadline.
     until("an update meets a short deadline without ap", async || {
         let mut request = tonic::Request::new(update("four"));
         request.set_timeout(Duration::from_millis(900));

@@ -1,4 +1,4 @@
-//! What a reader gets: from where it asked, within its credit, and when it has all.
+//! Tests of subscriptions: start positions, credit-based flow control and caught-up marks.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt as _;
@@ -41,14 +41,14 @@ impl Reader {
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         let answers = node.events().subscribe(outgoing).await.unwrap().into_inner();
         let mut reader = Self { requests, answers, started: v1::SubscribeStarted::default() };
-        let Ok(Response::Started(started)) = reader.next().await else { panic!("first of all it starts") };
+        let Ok(Response::Started(started)) = reader.next().await else { panic!("the first response must be `Started`") };
         reader.started = started;
         reader
     }
 
     pub async fn next(&mut self) -> Result<Response, ApiError> {
-        let answer = tokio::time::timeout(WITHIN, self.answers.message()).await.expect("an answer in time");
-        answer.map(|answer| answer.expect("the stream goes on").response.unwrap()).map_err(refusal)
+        let answer = tokio::time::timeout(WITHIN, self.answers.message()).await.expect("a response in time");
+        answer.map(|answer| answer.expect("the stream stays open").response.unwrap()).map_err(refusal)
     }
 
     async fn batch(&mut self) -> v1::Batch {
@@ -61,7 +61,7 @@ impl Reader {
         }
     }
 
-    /// Everything until it has caught up, and the cursor there.
+    /// Returns all batches up to the caught-up mark, and that mark's cursor.
     pub async fn all(&mut self) -> (Vec<v1::Batch>, Vec<u8>) {
         let mut batches = Vec::new();
         loop {
@@ -122,7 +122,7 @@ async fn from_the_earliest_the_latest_a_time_and_a_cursor() {
         assert!(batch.hlc > 0 && batch.events == 1 && batch.first_wanted == batch.base_offset, "{batch:?}");
     }
 
-    // The mark's cursor is where it goes on; and so is that of `started`.
+    // A subscription resumes from the mark's cursor, and reports that cursor in `started`.
     let mut reader = Reader::open(&node, "a", From::Cursor(end.clone().into()), PLENTY).await;
     assert_eq!(reader.all().await.0.len(), 0);
     let cursor = Cursor::from_bytes(&end).unwrap();
@@ -136,7 +136,7 @@ async fn from_the_earliest_the_latest_a_time_and_a_cursor() {
     let batch = latest.batch().await;
     assert_eq!((batch.base_offset, values(&[batch])), (4, BTreeMap::from([(0, vec!["five".to_owned()])])));
 
-    // By time: from the first batch on that holds an event of then or later.
+    // A time starts at the first batch with an event at or after it.
     let mut reader = Reader::open(&node, "a", From::TimeMs(2001), PLENTY).await;
     let (batches, _) = reader.all().await;
     assert_eq!(values(&batches)[&0], ["three", "late", "five"]);
@@ -154,7 +154,7 @@ async fn batches_without_an_event_that_is_late_enough_are_skipped_and_named() {
             node.publish(publish_of("a", vec![event])).await.unwrap();
         }
     };
-    // The first batch that reaches the time comes whole; whoever reads it compares.
+    // The first batch that reaches the time is delivered whole, and the client filters its events.
     let both = [1500, 3000].map(|time| v1::Event { timestamp_ms: Some(time), ..value_event("both") });
     fill(&[1000, 2000]).await;
     node.publish(publish_of("a", both.to_vec())).await.unwrap();
@@ -185,7 +185,7 @@ async fn batches_without_an_event_that_is_late_enough_are_skipped_and_named() {
     let (came, end) = told(&mut reader).await;
     assert_eq!(came, [(2, "batch"), (6, "skipped"), (6, "batch")]);
 
-    // It holds for what comes later, and with a cursor too.
+    // The filter also applies to later events, and when resuming from a cursor.
     fill(&[2499]).await;
     assert_eq!(told(&mut reader).await.0, [(8, "skipped")]);
     let mut reader = Reader::start(&node, start(From::Cursor(end), 2500)).await;
@@ -193,7 +193,7 @@ async fn batches_without_an_event_that_is_late_enough_are_skipped_and_named() {
     let mut reader = Reader::start(&node, start(earliest(), 3001)).await;
     assert_eq!(told(&mut reader).await.0, [(6, "skipped"), (6, "batch"), (8, "skipped")]);
 
-    // A time that has not come yet.
+    // A time after all existing events.
     let mut reader = Reader::start(&node, start(From::TimeMs(9000), 9000)).await;
     assert_eq!(told(&mut reader).await.0, []);
     fill(&[8999, 9000]).await;
@@ -245,7 +245,7 @@ async fn a_batch_that_begins_before_what_is_wanted_comes_whole_and_says_so() {
         let expected: Vec<String> = (wanted..7).map(|n| n.to_string()).collect();
         assert_eq!(values(&batches)[&0], expected);
     }
-    // Beyond the end it waits, and starts where it was told.
+    // A cursor beyond the end waits, and starts at the requested offset.
     let mut cursor = Cursor::start(StreamId(stream.id));
     cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(8));
     let mut reader = Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), PLENTY).await;
@@ -278,14 +278,14 @@ async fn no_more_than_the_credit_and_one_batch() {
             reader.credit(got).await;
         }
     }
-    // What a batch took beyond the credit has to be given back too: else the window would be wider for each of them.
+    // Overdrawn credit must be repaid, or each batch would widen the window.
     let mut reader = Reader::open(&node, "a", earliest(), 1).await;
     assert_eq!(reader.batch().await.batch.len() as u64, one);
     reader.credit(one - 1).await;
     assert!(reader.is_quiet().await);
     reader.credit(1).await;
     reader.batch().await;
-    // Nothing given, nothing sent; what is given later is as good.
+    // Nothing is sent without credit, and credit granted later works the same.
     let mut reader = Reader::open(&node, "a", earliest(), 0).await;
     assert!(reader.is_quiet().await);
     reader.credit(PLENTY).await;
@@ -305,7 +305,7 @@ async fn a_batch_larger_than_what_is_read_at_once_comes_whole() {
         node.batch(batch_request("a", n % 2, batch_of(&values, None))).await.unwrap();
         node.fill("a", n % 2, &["small"]).await;
     }
-    // More readers than there is room for at once: each gets all in its turn.
+    // The readers together exceed the delivery budget, but each eventually gets everything.
     let mut readers = Vec::new();
     for _ in 0..6 {
         let mut reader = Reader::open(&node, "a", earliest(), PLENTY).await;
@@ -371,7 +371,7 @@ async fn until_cut_off(node: &TestNode, readers: u64) {
     until("slow readers are cut off", async || node.metric(cut_off).await == readers).await;
 }
 
-/// A reader that takes nothing is cut off, and told so if it ever reads again; its batches are still there for others.
+/// A stalled reader is disconnected, and gets the reason if it reads again. Its batches remain available to others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_that_takes_nothing_is_cut_off() {
     let node = TestNode::start_with(|config| {
@@ -392,10 +392,10 @@ async fn a_reader_that_takes_nothing_is_cut_off() {
         }
     };
     assert_eq!(error.reason, SlowReader, "{error}");
-    // Its place is free again.
+    // Its subscriber slot is free again.
     let mut reader = Reader::open(&node, "a", earliest(), PLENTY).await;
     assert_eq!(reader.all().await.0.len(), 8);
-    // Of one that does not even take that news nothing else is lost: its connection has other calls.
+    // If a reader does not even read the error, only its call is reset. Other calls on the connection continue.
     drop(reader);
     let deaf = node.connect();
     let mut opened = None;
@@ -406,7 +406,7 @@ async fn a_reader_that_takes_nothing_is_cut_off() {
         );
         match events(deaf.clone()).subscribe(outgoing).await {
             Ok(answers) => opened = Some(answers.into_inner()),
-            // The last one's place is given back in a moment.
+            // The previous reader's slot is released shortly.
             Err(status) => assert_eq!(refusal(status).reason, Overloaded),
         }
         opened.is_some()
@@ -415,12 +415,12 @@ async fn a_reader_that_takes_nothing_is_cut_off() {
     let mut answers = opened.expect("a place");
     let mut other = Other::open(&deaf).await;
     until_cut_off(&node, 2).await;
-    // It has as long again to take the news.
+    // The reader gets the same timeout again to read the error.
     tokio::time::sleep(2 * SLOW_READER).await;
     let status = loop {
         match answers.message().await {
             Ok(Some(_)) => {}
-            Ok(None) => panic!("it ended as if all had been sent"),
+            Ok(None) => panic!("the subscription ended without an error"),
             Err(status) => break status,
         }
     };
@@ -429,7 +429,7 @@ async fn a_reader_that_takes_nothing_is_cut_off() {
     other.send(batch_request("a", 0, batch_of(&["after"], None))).await;
 }
 
-/// A call that stays open.
+/// A `PublishBatches` call that stays open.
 struct Other {
     requests: mpsc::Sender<v1::PublishBatchesRequest>,
     answers: Streaming<v1::PublishBatchesResponse>,
@@ -445,8 +445,8 @@ impl Other {
 
     async fn send(&mut self, request: v1::PublishBatchesRequest) {
         self.requests.send(request).await.unwrap();
-        let answer = tokio::time::timeout(WITHIN, self.answers.message()).await.expect("an answer in time");
-        let result = answer.expect("its connection stays").expect("it goes on").result;
+        let answer = tokio::time::timeout(WITHIN, self.answers.message()).await.expect("a response in time");
+        let result = answer.expect("the connection stays open").expect("the call stays open").result;
         assert!(matches!(result, Some(v1::publish_batches_response::Result::Published(_))), "{result:?}");
     }
 }
@@ -461,7 +461,7 @@ fn start_again(credit_bytes: u64) -> v1::SubscribeRequest {
     v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) }
 }
 
-/// Where a node's volume holds these bytes, once.
+/// Returns the file and offset of the only occurrence of `bytes` in the node's volume.
 fn place_of(node: &TestNode, bytes: &[u8]) -> (PathBuf, u64) {
     let volume = node.config.file.parent().unwrap().join("volume");
     let files = std::fs::read_dir(volume).unwrap().map(|file| file.unwrap().path());
@@ -471,7 +471,7 @@ fn place_of(node: &TestNode, bytes: &[u8]) -> (PathBuf, u64) {
         places.map(|(at, _)| (path.clone(), at as u64)).collect::<Vec<_>>()
     });
     let places: Vec<_> = places.collect();
-    let [place] = &places[..] else { panic!("in one place, not {places:?}") };
+    let [place] = &places[..] else { panic!("expected one occurrence, found {places:?}") };
     place.clone()
 }
 
@@ -488,7 +488,7 @@ async fn a_damaged_frame_is_waited_for_and_said_if_it_stays_so() {
     let mut node = TestNode::start().await;
     node.create("a", 2).await;
     node.fill("a", 0, &["one", "two-is-to-be-damaged", "three"]).await;
-    // Nothing of it is in memory then.
+    // Restart the node, so that the frame is not cached in memory.
     node.tell_to_stop();
     node.stopped().await;
     let place = place_of(&node, b"two-is-to-be-damaged");
@@ -498,7 +498,7 @@ async fn a_damaged_frame_is_waited_for_and_said_if_it_stays_so() {
     let mut reader = Reader::open(&node, "a", earliest(), PLENTY).await;
     assert_eq!(values(&[reader.batch().await])[&0], ["one"]);
     assert!(reader.is_quiet().await, "neither an error nor that this is all");
-    // Other lanes go on.
+    // Other lanes are unaffected.
     node.fill("a", 1, &["other"]).await;
     assert_eq!(values(&[reader.batch().await])[&1], ["other"]);
     assert!(reader.is_quiet().await);

@@ -1,4 +1,4 @@
-//! A node, and callers that see its statuses as they are.
+//! Test harness: in-process nodes, raw gRPC clients and request builders.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
@@ -32,8 +32,8 @@ use crate::held_disk::Hold;
 pub const WITHIN: Duration = Duration::from_secs(60);
 const MESSAGE: usize = 32 << 20;
 
-/// Where this run's nodes keep their folders. They stay until the next run, which removes those of all that have ended:
-/// what a node still has under way when it has been told to stop ends the process if its folder is gone.
+/// Parent of this run's data directories. A later run deletes it, because a stopping node aborts the process if its
+/// directory disappears.
 static FOLDERS: LazyLock<PathBuf> = LazyLock::new(|| {
     let runs = Path::new(env!("CARGO_TARGET_TMPDIR")).join("node-api");
     std::fs::create_dir_all(&runs).unwrap();
@@ -41,7 +41,7 @@ static FOLDERS: LazyLock<PathBuf> = LazyLock::new(|| {
     for run in std::fs::read_dir(&runs).unwrap().map(|run| run.unwrap().path()) {
         let goes_on = Path::new("/proc").join(run.file_name().unwrap()).exists();
         if run == own || !goes_on {
-            // Another run that begins just now may have been faster.
+            // A concurrent run may have deleted it already.
             let _ = std::fs::remove_dir_all(&run);
         }
     }
@@ -59,11 +59,11 @@ impl Clock for MidMonthClock {
     }
 }
 
-/// A running node.
+/// A node that runs in the test process.
 pub struct TestNode {
     pub config: NodeConfig,
     pub channel: Channel,
-    /// Holds up its volume's disk.
+    /// Lets the test stall the volume's disk.
     pub disk: Hold,
     clock: Arc<dyn Clock>,
     stop: CancellationToken,
@@ -75,12 +75,12 @@ impl TestNode {
         Self::start_with(|_| {}).await
     }
 
-    /// With other settings.
+    /// Starts one node with a modified configuration.
     pub async fn start_with(change: impl Fn(&mut NodeConfig)) -> Self {
         Self::start_regions(&["us"], change).await.remove(0)
     }
 
-    /// A cluster of regions with one node each, counted from 1.
+    /// Starts a cluster with one node per region, with ids from 1.
     pub async fn start_regions(names: &[&str], change: impl Fn(&mut NodeConfig)) -> Vec<Self> {
         Self::start_with_clock(names, Arc::new(SystemClock), change).await
     }
@@ -100,10 +100,10 @@ impl TestNode {
         clock: Arc<dyn Clock>,
         change: impl Fn(&mut NodeConfig),
     ) -> Vec<Self> {
-        // Once is enough, and a node that ends the process should be heard.
+        // Only the first call takes effect. Errors are logged so that a node that aborts the process says why.
         let quiet = LogSection { level: "error".to_owned(), ..LogSection::default() };
         let _ = meridian_node::log::init(&quiet);
-        // Another process may take a port between our look at it and the node's.
+        // Retry, because another process may take a port before the node binds it.
         for _ in 0..10 {
             let mut nodes: Vec<Self> =
                 configs(names).into_iter().map(|c| Self::formatted(c, clock.clone(), &change)).collect();
@@ -124,7 +124,7 @@ impl TestNode {
         Self { config, channel, disk: Hold::default(), clock, stop, served: None }
     }
 
-    /// Starts it on its folder; false: a port is taken.
+    /// Starts the node and waits until it is ready. Returns `false` if a port is in use.
     async fn run(&mut self) -> bool {
         self.stop = CancellationToken::new();
         let disk = self.disk.clone();
@@ -136,7 +136,7 @@ impl TestNode {
             if served.is_finished() {
                 match served.await.unwrap() {
                     Err(ServeError::Listen { .. }) => return false,
-                    other => panic!("the node ended: {other:?}"),
+                    other => panic!("the node exited: {other:?}"),
                 }
             }
             if self.health().await == Some(ServingStatus::Serving) {
@@ -154,18 +154,18 @@ impl TestNode {
         Some(answer.into_inner().status())
     }
 
-    /// Tells it to stop, without waiting.
+    /// Asks the node to stop, without waiting.
     pub fn tell_to_stop(&self) {
         self.stop.cancel();
     }
 
-    /// Waits until it has stopped.
+    /// Waits until the node has stopped.
     pub async fn stopped(&mut self) {
         let served = self.served.take().expect("it runs");
-        tokio::time::timeout(WITHIN, served).await.expect("it stops in time").unwrap().unwrap();
+        tokio::time::timeout(WITHIN, served).await.expect("the node stops in time").unwrap().unwrap();
     }
 
-    /// Starts it again after it has stopped.
+    /// Restarts a stopped node.
     pub async fn again(&mut self) {
         assert!(self.run().await, "its ports are its own");
     }
@@ -182,7 +182,7 @@ impl TestNode {
         ClusterServiceClient::new(self.channel.clone())
     }
 
-    /// A connection of its own.
+    /// Opens a separate connection to the node.
     pub fn connect(&self) -> Channel {
         endpoint(&self.config).connect_lazy()
     }
@@ -199,7 +199,7 @@ impl TestNode {
         self.events().init_producer(request).await.unwrap().into_inner().id
     }
 
-    /// Publishes one batch over a stream of its own.
+    /// Publishes one batch in a new `PublishBatches` call.
     pub async fn batch(&self, request: v1::PublishBatchesRequest) -> Result<v1::PublishedBatch, ApiError> {
         let requests = tokio_stream::once(request.clone());
         let mut answers = self.events().publish_batches(requests).await.unwrap().into_inner();
@@ -224,7 +224,7 @@ impl TestNode {
         answer.map(|answer| answer.into_inner().results).map_err(refusal)
     }
 
-    /// Publishes values to a partition, in one batch each.
+    /// Publishes each value to `partition` in its own batch.
     pub async fn fill(&self, stream: &str, partition: u32, values: &[&str]) {
         for value in values {
             let event = v1::Event { partition: Some(partition), ..value_event(value) };
@@ -233,7 +233,7 @@ impl TestNode {
         }
     }
 
-    /// What the admin listener shows under this name and these labels; 0 for labels that were not counted yet.
+    /// Reads a series from `/metrics`. A labelled series that does not exist yet counts as 0.
     pub async fn metric(&self, name: &str) -> u64 {
         let text = self.http_get("/metrics").await;
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -250,7 +250,7 @@ impl TestNode {
         self.http("GET", path).await
     }
 
-    /// What the admin listener answers.
+    /// Sends a request to the admin listener and returns the raw response.
     pub async fn http(&self, method: &str, path: &str) -> String {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let mut stream = tokio::net::TcpStream::connect(self.config.listen.admin).await.unwrap();
@@ -261,7 +261,7 @@ impl TestNode {
         text
     }
 
-    /// Where a partition's lane ends.
+    /// The end offset of a partition's lane.
     pub async fn end(&self, stream: &str, partition: u32) -> u64 {
         let request = v1::ListLanesRequest { stream: Some(named(stream)) };
         let lanes = self.cluster().list_lanes(request).await.unwrap().into_inner().lanes;
@@ -274,14 +274,14 @@ impl Drop for TestNode {
     fn drop(&mut self) {
         self.stop.cancel();
         if let Some(served) = self.served.take() {
-            // Its folder goes next, and a node without its folder ends the process.
+            // Wait for the node to stop, because it aborts the process if its directory is deleted while it runs.
             let ended = async { tokio::time::timeout(WITHIN, served).await };
             let _ = tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(ended));
         }
     }
 }
 
-/// Looks again and again until it is so.
+/// Polls `condition` until it is true, and panics after [`TEST_TIMEOUT`].
 pub async fn until(what: &str, mut so: impl AsyncFnMut() -> bool) {
     let begun = std::time::Instant::now();
     while !so().await {
@@ -298,7 +298,7 @@ pub fn events(channel: Channel) -> EventServiceClient<Channel> {
     EventServiceClient::new(channel).max_encoding_message_size(MESSAGE).max_decoding_message_size(MESSAGE)
 }
 
-/// Of the first nodes of a cluster, one a region.
+/// Configurations for a cluster with one founder per region.
 fn configs(names: &[&str]) -> Vec<NodeConfig> {
     let ports = meridian_node::ports::free(3 * names.len()).unwrap();
     let mut configs: Vec<NodeConfig> = (1..)
@@ -387,7 +387,7 @@ pub fn position(result: &v1::EventResult) -> Option<&v1::Position> {
     }
 }
 
-/// The ApiError of a status, which must be whole: a known reason under its own code.
+/// Extracts the `ApiError` from a status, and checks that the status code matches its reason.
 #[track_caller]
 pub fn refusal(status: Status) -> ApiError {
     let error = ApiError::from_status(&status).unwrap_or_else(|| panic!("no ErrorInfo in {status:?}"));
@@ -411,7 +411,7 @@ pub fn event(value: impl Into<Bytes>) -> Event {
     Event { value: Some(value.into()), timestamp: Timestamp(1_700_000_000_000), ..Event::default() }
 }
 
-/// A batch of values, of a producer: (id, epoch, sequence).
+/// Builds a batch of `values`, optionally from a producer given as (id, epoch, sequence).
 pub fn batch_of(values: &[&str], producer: Option<(i64, i16, i32)>) -> Bytes {
     let mut builder = BatchBuilder::new(Codec::None);
     if let Some((id, epoch, sequence)) = producer {

@@ -1,4 +1,4 @@
-//! Nodes that know each other by their certificates.
+//! Tests of mutual TLS between nodes.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ fn authority() -> Authority {
     Authority::new("example.com", Validity::lasting(DAY)).unwrap()
 }
 
-/// Gives a node of a cluster its certificate, in its folder.
+/// Issues a node certificate into `dir`.
 fn certify(authority: &Authority, folder: &Path, name: NodeName) -> TlsFiles {
     let ca = folder.join("ca.crt");
     std::fs::write(&ca, authority.issued().certificate).unwrap();
@@ -34,7 +34,7 @@ fn certify(authority: &Authority, folder: &Path, name: NodeName) -> TlsFiles {
     TlsFiles { ca: Some(ca), ..issued.write(folder, &format!("node-{}", name.node)).unwrap() }
 }
 
-/// Has nodes speak TLS with each other.
+/// Configures a node to require TLS between nodes.
 fn secure(authority: &Authority, config: &mut NodeConfig) {
     let name = NodeName { cluster: config.cluster.uuid, node: config.node.id };
     let files = certify(authority, config.file.parent().unwrap(), name);
@@ -47,7 +47,7 @@ fn secure(authority: &Authority, config: &mut NodeConfig) {
     };
 }
 
-/// A channel to a node's peer listener, with the certificate in these files.
+/// A channel to a node's peer listener that presents the certificate in `files`.
 fn channel(node: &TestNode, files: TlsFiles) -> Channel {
     let whom = Whom::Node(NodeName { cluster: node.config.cluster.uuid, node: node.config.node.id });
     let (tls, address) = (ClientTls::read(files).unwrap(), node.config.listen.peer);
@@ -78,7 +78,7 @@ async fn regions_mirror_each_other_over_connections_that_are_made_anew_all_the_t
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     until("eu has it all", async || nodes[1].end("orders", 0).await == count).await;
-    // It may be between two connections.
+    // The link may be reconnecting at this moment.
     until("the link is live", async || nodes[1].metric("meridian_link_live{source=\"us\"}").await == 1).await;
     for node in &nodes {
         assert_eq!(node.metric("meridian_refused_handshakes{listener=\"peer\"}").await, 0);
@@ -88,7 +88,7 @@ async fn regions_mirror_each_other_over_connections_that_are_made_anew_all_the_t
     }
 }
 
-/// Each node leads some of the shards, and hands the other's publishes on.
+/// Each node leads some of the shards, and forwards publishes for the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_publish_fails_where_the_connections_between_nodes_are_made_anew() {
     let authority = authority();
@@ -172,7 +172,7 @@ async fn whatever_greets_a_node_is_the_node_of_its_certificate() {
     let vote = v1::RaftVoteRequest { header: Some(header), ..v1::RaftVoteRequest::default() };
     refused("vote", RaftServiceClient::new(two).vote(vote).await.map(drop));
 
-    // Nobody else comes so far as to greet.
+    // Foreign and plaintext clients fail at the handshake.
     let stranger = NodeName { cluster: ClusterUuid::default(), node: NodeId(2) };
     let stranger = channel(&node, certify(&authority, folder, stranger));
     let plain = Endpoint::from_shared(format!("http://{}", node.config.listen.peer)).unwrap().connect_lazy();
@@ -189,7 +189,7 @@ async fn whatever_greets_a_node_is_the_node_of_its_certificate() {
     until("both are counted", async || refused().await >= 2).await;
 }
 
-/// It has its certificate for a long time yet.
+/// A removed node is rejected even though its certificate is still valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_removed_node_passes_on_is_refused() {
     let authority = authority();

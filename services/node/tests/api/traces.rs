@@ -1,4 +1,4 @@
-//! Events that their producers sample, as a collector sees them: spans of the nodes that they came by, and of no other event.
+//! Tests that each node exports spans for the sampled events that pass through it, and for no others.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ use crate::support::{TestNode, until};
 const SAMPLED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 const UNSAMPLED: &str = "00-5bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
 
-/// What a span says of where it was made, what of, and which trace it is linked to.
+/// A span's region and name, and the trace ids that it links to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Seen {
     region: String,
@@ -37,7 +37,7 @@ struct Seen {
     linked: Vec<String>,
 }
 
-/// A collector that keeps what it gets.
+/// A fake OTLP collector that records the spans it receives.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<Seen>>>);
 
@@ -67,7 +67,7 @@ impl Collector {
         }
     }
 
-    /// All that came, sorted.
+    /// The region and name of every received span, sorted.
     fn seen(&self) -> Vec<(String, String)> {
         let mut seen = self.0.lock().clone();
         seen.sort();
@@ -105,7 +105,7 @@ fn client(node: &TestNode) -> Client {
     Client::connect(vec![format!("http://{}", node.config.listen.client)], ClientOptions::default()).unwrap()
 }
 
-/// Publishes an event for each trace, in a batch of its own.
+/// Publishes one event per trace parent, each in its own batch.
 async fn publish(node: &TestNode, parents: &[&'static str]) {
     let publisher = client(node).publisher("orders", PublisherOptions::default()).await.unwrap();
     for parent in parents {
@@ -148,7 +148,7 @@ async fn a_sampled_event_is_seen_on_its_way_through_all_regions_and_no_other() {
         ("us", "publish orders"),
     ];
     until("all spans have come", async || collector.seen().len() >= expected.len()).await;
-    // If there were more, they came before the nodes end.
+    // Stopping the nodes flushes any further spans.
     for node in &nodes {
         node.tell_to_stop();
     }
@@ -189,7 +189,7 @@ async fn spans_go_over_http_too_and_metrics_name_the_trace() {
         metrics.lines().any(is_there)
     })
     .await;
-    // What waits to be sent is sent before the node ends.
+    // Pending spans are flushed before the node stops.
     node.tell_to_stop();
     node.stopped().await;
     assert_eq!(collector.seen(), all(&[("us", "commit orders"), ("us", "publish orders")]));

@@ -1,4 +1,4 @@
-//! The view of the whole cluster: any node answers for all regions, also for one that is cut off, or older.
+//! Tests that any node serves an overview of all regions, including unreachable ones and those on an older release.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ async fn any_node_answers_for_all_regions_and_one_that_is_cut_off_keeps_its_last
     };
     assert_eq!(seen.regions.iter().map(ids).collect::<Vec<_>>(), [vec![1, 2], vec![3], vec![4]]);
     for node in seen.regions.iter().flat_map(|region| &region.nodes) {
-        let usage = node.usage.as_ref().expect("each says how it is");
+        let usage = node.usage.as_ref().expect("every node reports its usage");
         assert!(usage.disk_free_bytes < usage.disk_bytes && usage.stored_bytes > 0, "{usage:?}");
         assert!(usage.started_at_ms > 0 && usage.started_at_ms < seen.at_ms, "{usage:?}");
     }
@@ -116,7 +116,7 @@ async fn a_node_shows_its_settings_and_metrics_through_any_other() {
         let lines = text.lines().filter(|line| line.starts_with("# TYPE "));
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
-    // What is not known yet as a node starts has no series.
+    // A series appears only once its value is known, which can take a moment after startup.
     until("both show the same", async || {
         let served = names(&nodes[1].http("GET", "/metrics").await);
         !served.is_empty() && served == names(&ask().await.metrics)
@@ -134,7 +134,7 @@ async fn a_node_says_whether_production_can_rely_on_it() {
         told.condition.unwrap()
     };
     let told = ask(true).await;
-    let syncs = told.disk_syncs.expect("it was measured");
+    let syncs = told.disk_syncs.expect("the disk was probed");
     assert!(syncs.count > 0 && syncs.median_us > 0 && syncs.p99_us >= syncs.median_us, "{syncs:?}");
     assert!(told.asked_at_ms > 0 && told.answered_at_ms >= told.asked_at_ms);
     assert!(told.open_files < told.most_open_files && told.open_files.is_some(), "{told:?}");
@@ -145,7 +145,7 @@ async fn a_node_says_whether_production_can_rely_on_it() {
     assert_eq!((seen.feature_level, seen.catalog_voters), (told.max_feature_level, vec![1]));
 }
 
-/// Stands before a peer listener, and answers as a node of version 0.1.0: what came later it does not know.
+/// A proxy in front of a peer listener that imitates release 0.1.0 by rejecting newer services.
 struct Older {
     address: SocketAddr,
     behind: Arc<Mutex<Option<Channel>>>,
@@ -197,6 +197,6 @@ async fn a_region_of_version_0_1_0_is_shown_with_what_it_can_say() {
     assert!(eu.at_risk.is_some() && eu.published.is_none() && eu.history.is_empty(), "{eu:?}");
     assert_eq!((eu.nodes.len(), eu.nodes[0].usage.as_ref()), (1, None));
     assert_eq!((link(&seen, "us", "eu").reported_by.as_str(), link(&seen, "us", "eu").rate), ("eu", None));
-    // It asks as ever, and is answered as ever.
+    // The proxied region's own requests are unaffected.
     assert!(region(&world(&nodes[1]).await, "us").unreachable.is_empty());
 }

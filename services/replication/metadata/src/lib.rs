@@ -1,9 +1,8 @@
-//! Metadata: the pure machines of the catalog and of placement, the openraft group that orders their commands, and the
-//! driver of placement.
+//! Cluster metadata: the catalog and placement state machines, the openraft groups that replicate them, and the
+//! placement driver.
 //!
-//! Flows in: commands of any node, Raft's messages between nodes. Flows out: the state, at once and without a quorum
-//! from the local copy; linearizable where a barrier is asked for. Must never be on the way of an event: publishing,
-//! subscribing and mirroring run on the last known state.
+//! Reads come from the local replica and need no quorum, unless the caller asks for a linearizable barrier. This crate
+//! is never on the data path: publishing, subscribing and mirroring use the last known state.
 
 pub mod catalog;
 pub mod driver;

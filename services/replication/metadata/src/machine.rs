@@ -1,59 +1,60 @@
-//! What a Raft group replicates: a pure machine. The store and the group know nothing else of it, so that the catalog
-//! and the placement groups share them.
+//! The trait for a deterministic state machine that a Raft group replicates. The store and the group depend only on
+//! this trait, so the catalog and placement share them.
 
 use bytes::Bytes;
 use meridian_types::{ClusterUuid, DiskUuid, NodeId, Timestamp};
 
-/// The largest command, unless a machine says otherwise of one.
+/// Default size limit of a command.
 pub(crate) const COMMAND_BYTES: usize = 48 * 1024;
 
 /// The state that a group replicates. Commands, replies and snapshots are protobuf, opaque to Raft.
 ///
-/// `apply` and `restore` are functions of their input alone: never a clock, a random number or the order of a hash map,
-/// or the copies drift apart.
+/// `apply` and `restore` must be deterministic. Using a clock, randomness or hash map order would make the replicas
+/// diverge.
 pub trait Machine: Clone + Default + Send + Sync + 'static {
-    /// Names the group in messages and on disk.
+    /// The group's name in messages and on disk.
     const GROUP: &'static str;
 
-    /// Whether the command is one that this build can apply. Asked before a command enters the log.
+    /// Checks that this build can apply the command. Called before a command enters the log.
     ///
     /// # Errors
-    /// [`Unsupported`] says why not.
+    /// [`UnsupportedError`] if it cannot.
     fn check(command: &[u8]) -> Result<(), Unsupported>;
 
-    /// How large a command of its kind may be. A large one is sent to the other members in a message of its own.
+    /// Size limit for this kind of command. A large command is replicated in its own message.
     fn most_bytes(_command: &[u8]) -> usize {
         COMMAND_BYTES
     }
 
-    /// Applies a committed command and answers it. A command that is refused changes nothing and is answered with the
+    /// Applies a committed command and returns the reply. A rejected command changes nothing, and its reply gives the
     /// reason.
     ///
     /// # Errors
-    /// [`Unsupported`] where a newer build proposed it: this node must stop, or its copy would differ.
+    /// [`UnsupportedError`] if the command is from a newer build. This node must then stop, or its replica would
+    /// diverge.
     fn apply(&mut self, command: &[u8]) -> Result<Bytes, Unsupported>;
 
-    /// The whole state. Equal states give equal bytes.
+    /// Encodes the whole state. Equal states produce equal bytes.
     fn snapshot(&self) -> Bytes;
 
-    /// The inverse of [`Machine::snapshot`].
+    /// The inverse of [`StateMachine::snapshot`].
     ///
     /// # Errors
-    /// [`Unsupported`] for bytes that this build did not write or does not know.
+    /// [`UnsupportedError`] if this build cannot decode the bytes.
     fn restore(snapshot: &[u8]) -> Result<Self, Unsupported>;
 
-    /// The cluster that the state belongs to, once it says so.
+    /// The cluster that the state belongs to. `None` before bootstrap.
     fn cluster(&self) -> Option<ClusterUuid>;
 
-    /// When that cluster was founded, if the state records it.
+    /// When the cluster was bootstrapped, if the state records it.
     fn founded_at(&self) -> Option<Timestamp> {
         None
     }
 
-    /// The disk that a node is known by.
+    /// The disk that `node` is registered with.
     fn disk_of(&self, node: NodeId) -> Option<DiskUuid>;
 
-    /// Whether the node was there once and is refused for ever.
+    /// Whether the node was permanently removed.
     fn is_removed(&self, node: NodeId) -> bool;
 }
 

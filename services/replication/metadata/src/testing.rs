@@ -1,4 +1,4 @@
-//! What the tests of this crate share.
+//! Fixtures shared by this crate's tests.
 
 use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId, RegionName};
 use uuid::Uuid;
@@ -11,7 +11,7 @@ pub(crate) fn disk(node: u32) -> DiskUuid {
     DiskUuid(Uuid::from_u128(0xD0 + u128::from(node)))
 }
 
-/// A node as it is added.
+/// Returns a node row for registration.
 pub(crate) fn row(id: u32, region: u16) -> NodeRow {
     NodeRow {
         id: NodeId(id),
@@ -25,7 +25,7 @@ pub(crate) fn row(id: u32, region: u16) -> NodeRow {
     }
 }
 
-/// One region a node.
+/// Returns a genesis with one region per node.
 pub(crate) fn genesis(nodes: &[u32]) -> Genesis {
     Genesis {
         cluster: CLUSTER,

@@ -1,9 +1,10 @@
-//! A link over several connections, sans-IO: which shard comes over which, how the credit is split, when one more is opened.
+//! Sans-IO state of a link that uses several connections: assigns shards to connections, splits the credit, and opens
+//! and closes connections.
 //!
-//! The *main* connection is the link's own: it goes on to another node when it breaks, to a relay, and back. Its node may hold only
-//! some of the shards. It says where the others are, and each of those comes over a connection to one of its holders. Whatever goes
-//! wrong there gives the shard back to the main connection, whose node tells anew. In: what happens on each connection. Out: what to do on
-//! each, and which to open or close. A shard is on one connection at a time, and moves only once nothing of it is in hand.
+//! The *main* connection always exists. When it breaks it fails over to another node or to a relay, and later back. Its
+//! node may hold only some of the shards and names the holders of the rest, which are fetched over extra connections.
+//! Any failure there returns the shard to the main connection, whose node names the holders again. A shard is on one
+//! connection at a time, and moves only once all its received frames are durable.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,68 +16,65 @@ use crate::protocol::RefusedReason;
 use crate::stall::StallClock;
 use crate::status::{LinkState, LinkStatus};
 
-/// A connection that carries nothing is closed after so long, in milliseconds.
+/// A connection without shards is closed after this time.
 const IDLE_MS: u64 = 30_000;
-/// The longest wait until a node is tried again, in milliseconds; the shortest is `retry_ms`.
+/// Upper limit of the backoff before a node is dialled again. The backoff starts at `retry_ms`.
 const BACKOFF_MAX_MS: u64 = 6_400;
-/// A connection's node that was of no use for so long, in milliseconds, is forgotten.
+/// The state of a closed connection is dropped once it has been unused for this long.
 const FORGET_MS: u64 = 600_000;
 
-/// A connection of a link.
+/// Identifies one of a link's connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ConnectionId {
-    /// The one that is always there, or tried.
+    /// The connection that is always open or being dialled.
     Main,
-    /// One more, to this node.
+    /// An extra connection to this node.
     To(NodeId),
 }
 
-/// What happens to a link's connections.
+/// An input to [`Connections::step`].
 #[derive(Clone, Debug)]
 pub enum ConnectionsInput {
     /// A connection's peer was accepted.
     Connected(ConnectionId),
-    /// A connection is gone, or did not come about.
+    /// A connection was lost or could not be established.
     Lost(ConnectionId),
-    /// The main connection has left the region that this one leads to.
+    /// Closes the connection to this node, because the main connection has left the node's region.
     Retire(NodeId),
-    /// A shard copy is ready, has stored more, or has faulted.
+    /// A mirrored shard is ready, has stored more frames, or has faulted.
     Copy(ShardId, CopyState),
-    /// A connection's source says something other than that it refuses a shard.
+    /// Any message from a connection's source other than a rejection.
     Heard(ConnectionId, LinkInput),
-    /// A connection's source does not push a shard.
+    /// A connection's source rejected the fetch of a shard.
     Refused {
-        /// On which.
         on: ConnectionId,
-        /// Which shard.
         shard: ShardId,
-        /// Why.
         reason: RefusedReason,
-        /// The source's last.
+        /// The last seq that the source has.
         last: Seq,
-        /// For people.
+        /// Human-readable explanation.
         message: String,
-        /// Nodes of the source's region that have it, as far as the source knows; all of them known here.
+        /// Nodes in the source's region that hold the shard according to the source. Contains only nodes known locally.
         holders: Vec<NodeId>,
     },
-    /// Time has passed. Some ten a second.
+    /// Timer tick, about ten times per second.
     Tick,
 }
 
-/// What a link wants done.
+/// An action that [`Connections`] asks its driver to perform.
 #[derive(Clone, Debug)]
 pub enum ConnectionsEffect {
-    /// On a connection. [`LinkEffect::Reconnect`] comes for the main connection alone.
+    /// An effect for one connection. [`LinkEffect::Reconnect`] occurs only for the main connection.
     On(ConnectionId, LinkEffect),
-    /// Connect to a node, at some moment within this time.
+    /// Connect to a node after a random delay of at most this duration.
     Open(NodeId, Duration),
-    /// Give the connection to a node up, or the attempt.
+    /// Close the connection to a node, or abort the attempt to open it.
     Close(NodeId),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Not before then.
+    /// Closed, and not to be dialled again before this time.
     Closed(Timestamp),
     Opening,
     Open,
@@ -86,39 +84,39 @@ enum State {
 struct Connection {
     core: LinkCore,
     state: State,
-    /// When something last came over it, or was stored of what it carries.
+    /// When frames last arrived on this connection, or one of its shards last stored frames.
     progressed: Timestamp,
-    /// When it last carried a shard.
+    /// When the connection last had a shard assigned.
     used: Timestamp,
-    /// Tries in a row that came to nothing.
+    /// Number of consecutive failed attempts.
     failures: u32,
 }
 
 #[derive(Debug)]
 struct Place {
     at: ConnectionId,
-    /// Where it is to go, and from when on it is asked for there.
+    /// The connection that the shard is moving to, and the earliest time to fetch it there.
     bound_for: Option<(ConnectionId, Timestamp)>,
-    /// The holder that had it not, as it said, and since when no holder has had it.
+    /// The last holder that rejected the shard as unknown, and since when every holder has done so.
     turned_away: Option<(NodeId, Timestamp)>,
 }
 
-/// See the module.
+/// The connections of one link, and the assignment of shards to them.
 #[derive(Debug)]
 pub struct Connections {
     config: LinkConfig,
-    /// Where the search for a connection begins: not all nodes of this region at the same.
+    /// Offsets the choice of holder, so that the nodes of this region do not all pick the same one.
     seed: u32,
     connections: BTreeMap<ConnectionId, Connection>,
     places: BTreeMap<ShardId, Place>,
     stall: StallClock,
     latest: Timestamp,
-    /// Reconnects and stalls of connections that are forgotten.
+    /// Reconnect and stall counts of evicted connections.
     forgotten: (u64, u64),
 }
 
 impl Connections {
-    /// A link that is not connected. `me`: the node that it is a link of.
+    /// Creates the state of a disconnected link of `local_node`.
     pub fn new(config: LinkConfig, me: NodeId) -> Self {
         let mut connections = BTreeMap::new();
         connections.insert(ConnectionId::Main, Connection::new(LinkCore::new(config)));
@@ -133,7 +131,7 @@ impl Connections {
         }
     }
 
-    /// Takes one input and appends what is to be done to `out`.
+    /// Handles one input and appends the resulting effects to `out`.
     pub fn step(&mut self, input: ConnectionsInput, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
         self.notice_a_jump_back(now);
         match input {
@@ -146,7 +144,7 @@ impl Connections {
                 if self.places.get(&shard).is_some_and(|place| place.at == on && place.bound_for.is_none()) {
                     let refused = LinkInput::Refused { shard, reason, last, message };
                     if reason == RefusedReason::UnknownShard {
-                        // It may have answered an earlier question, and be feeding the shard since the last.
+                        // The rejection may answer an earlier fetch, and the source may be serving the latest one.
                         out.push(ConnectionsEffect::On(on, LinkEffect::Stop(shard)));
                         self.elsewhere(on, shard, &holders, refused, now, out);
                     } else {
@@ -182,7 +180,7 @@ impl Connections {
         connection.state = State::Open;
         connection.used = now;
         if id == ConnectionId::Main {
-            // Another node, which knows better.
+            // This may be a different node, with fresher information about the holders.
             self.places.values_mut().for_each(|place| place.turned_away = None);
         }
         self.on(id, LinkInput::Connected, now, out);
@@ -215,7 +213,7 @@ impl Connections {
         self.give_back(id, now, out);
     }
 
-    /// What is on a connection, or on its way there, goes to the main connection.
+    /// Moves the shards that are on this connection, or moving to it, to the main connection.
     fn give_back(&mut self, id: ConnectionId, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
         if id == ConnectionId::Main {
             return;
@@ -241,7 +239,7 @@ impl Connections {
         }
         self.on(at, LinkInput::Copy(shard, copy), now, out);
         if !leads && at != ConnectionId::Main {
-            // Another node of this region mirrors it now: it is to keep no connection open.
+            // Another node of this region mirrors the shard now, so it must not keep a connection open.
             self.send(shard, ConnectionId::Main, now, now, out);
         }
         self.move_on(shard, now, out);
@@ -268,7 +266,7 @@ impl Connections {
         self.on(id, input, now, out);
     }
 
-    /// A connection's node has not the shard that it is asked for.
+    /// Handles a node's reply that it does not hold the requested shard.
     fn elsewhere(
         &mut self,
         id: ConnectionId,
@@ -285,11 +283,11 @@ impl Connections {
             place.turned_away = Some((node, since));
             return self.send(shard, ConnectionId::Main, retry, now, out);
         }
-        // Where those that are named have it not either, this source's word is old.
+        // If the named holders lack the shard too, this source's information is stale.
         let is_old = place.turned_away.is_some_and(|(_, since)| now.0 >= since.0 + self.config.stall_ms);
         self.on(id, refused, now, out);
         if holders.is_empty() || is_old {
-            // The main connection turns, in the end: another node may know better.
+            // The main connection eventually fails over to a node that may have fresher information.
             return;
         }
         if let Some(connection) = self.connections.get_mut(&id) {
@@ -301,8 +299,8 @@ impl Connections {
         }
     }
 
-    /// Which of a shard's holders to ask: one that is connected, if there is one; rather not the one that had it not; the
-    /// one that is asked for least. None while none of them may be tried.
+    /// Picks the holder to fetch a shard from. Avoids the one that last rejected it, then prefers connected holders,
+    /// then the least loaded. Returns `None` while all are in backoff.
     fn choose(&self, shard: ShardId, holders: &[NodeId], now: Timestamp) -> Option<NodeId> {
         let turned_away = self.places.get(&shard).and_then(|place| place.turned_away).map(|(node, _)| node);
         let rank = |node: NodeId| {
@@ -333,7 +331,7 @@ impl Connections {
         }
     }
 
-    /// A shard shall go to another connection, to be asked for there from then on.
+    /// Starts moving a shard to connection `to`, where it is fetched no earlier than `fetch_at`.
     fn send(
         &mut self,
         shard: ShardId,
@@ -353,7 +351,7 @@ impl Connections {
         self.move_on(shard, now, out);
     }
 
-    /// Lets a shard go where it is bound for, once nothing of it is in hand.
+    /// Completes a shard's pending move once all its received frames are durable.
     fn move_on(&mut self, shard: ShardId, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
         let Some(place) = self.places.get_mut(&shard) else { return };
         let Some((to, from)) = place.bound_for else { return };
@@ -384,7 +382,7 @@ impl Connections {
                 self.stall.look(shard, waits, connection.progressed, now);
             }
         }
-        // Long enough that no turn of a busy link counts, and far below the watchdog's patience.
+        // The threshold is above a busy link's scheduling delays and far below the watchdog's timeout.
         self.stall.count(Duration::from_millis(self.config.stall_ms / 5), now);
     }
 
@@ -416,7 +414,7 @@ impl Connections {
         }
     }
 
-    /// A step of a connection's core. A connection that it gives up ends.
+    /// Steps one connection's core, and closes an extra connection if its core asks to reconnect.
     fn on(&mut self, id: ConnectionId, input: LinkInput, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let mut effects = Vec::new();
@@ -437,8 +435,8 @@ impl Connections {
         }
     }
 
-    /// Each connection that is open, or about to be, has an equal share; what one has too much goes to the others as it becomes
-    /// free, so that all together never have more than the link.
+    /// Gives each open or opening connection an equal share of the credit. A surplus moves to the others only as it
+    /// becomes free, so the sum never exceeds the link's budget.
     fn split_credit(&mut self, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
         let takes_part = |id: ConnectionId, connection: &Connection| {
             id == ConnectionId::Main || !matches!(connection.state, State::Closed(_))
@@ -478,12 +476,12 @@ impl Connections {
         }
     }
 
-    /// Whether the main connection is connected, and has all that its source has of what it carries.
+    /// Whether the main connection is up and its shards have caught up with its source.
     pub fn is_level(&self) -> bool {
         self.connections.get(&ConnectionId::Main).is_some_and(|connection| connection.core.is_level())
     }
 
-    /// What the link shows.
+    /// Returns the link's status, aggregated over all connections.
     pub fn status(&self, now: Timestamp) -> LinkStatus {
         let mut all = LinkStatus { stalled: self.stall.total(), ..LinkStatus::default() };
         (all.reconnects, all.stalls) = self.forgotten;

@@ -1,4 +1,4 @@
-//! A link over several connections, against nodes that keep to the protocol, and what must hold whatever happens to them.
+//! Tests the invariants of `Connections` against well-behaved fake source nodes.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
@@ -23,29 +23,29 @@ struct Source {
     fetched: BTreeMap<ShardId, u64>,
 }
 
-/// A link, the nodes of its source's region, and the copies.
+/// A link, the nodes of its source region, and the mirrored shards.
 struct Rig {
     link: Connections,
     now: u64,
     logs: Vec<Vec<Frame>>,
     /// The nodes that hold each shard.
     holders: Vec<BTreeSet<u32>>,
-    /// What a node says of that.
+    /// If set, the holders that nodes report instead of the real ones.
     hints: Option<Vec<u32>>,
     sources: BTreeMap<ConnectionId, Source>,
     opening: BTreeSet<NodeId>,
-    /// Appended and durable.
+    /// The appended and durable seq of each mirrored shard.
     copies: Vec<(u64, u64)>,
-    /// Said by the nodes and not yet heard.
+    /// Messages that the nodes have sent and the link has not received yet.
     said: VecDeque<ConnectionsInput>,
     opened: Vec<(u64, NodeId)>,
     reconnects: u32,
-    /// The main connection is given up, once all else is done.
+    /// Whether to drop the main connection after the current effects are applied.
     gives_up: bool,
 }
 
 impl Rig {
-    /// The main connection leads to node 1. Each shard is on the nodes that are given.
+    /// Connects the main connection to node 1. `holders` lists the nodes that hold each shard.
     fn new(holders: &[&[u32]]) -> Self {
         let mut rig = Self {
             link: Connections::new(CONFIG, NodeId(0)),
@@ -151,7 +151,7 @@ impl Rig {
         }
     }
 
-    /// The follower of a copy tells how it is.
+    /// Reports a mirrored shard's current state to the link.
     fn show(&mut self, no: usize, leads: bool) {
         let (appended, durable) = self.copies[no];
         let log = &self.logs[no];
@@ -170,7 +170,7 @@ impl Rig {
         self.step(ConnectionsInput::Copy(shard(no as u16), state));
     }
 
-    /// What the nodes have said is heard.
+    /// Delivers all queued messages to the link.
     fn hear(&mut self) {
         while let Some(input) = self.said.pop_front() {
             let id = match &input {
@@ -183,7 +183,7 @@ impl Rig {
         }
     }
 
-    /// Attempts at connections come to something.
+    /// Completes all pending connection attempts.
     fn open_all(&mut self) {
         while let Some(node) = self.opening.pop_first() {
             self.sources.insert(ConnectionId::To(node), Source { node: node.0, ..Source::default() });
@@ -191,7 +191,7 @@ impl Rig {
         }
     }
 
-    /// What a connection has not yet brought ends with it.
+    /// Discards a connection's undelivered messages.
     fn forget(&mut self, id: ConnectionId) {
         self.said.retain(|input| match input {
             ConnectionsInput::Heard(other, _) | ConnectionsInput::Refused { on: other, .. } => *other != id,
@@ -206,7 +206,7 @@ impl Rig {
         }
     }
 
-    /// Each node pushes a frame of each shard that it is asked for, within its credit.
+    /// Makes each node push one frame of each fetched shard, within its credit.
     fn push(&mut self) {
         let ids: Vec<ConnectionId> = self.sources.keys().copied().collect();
         for id in ids {
@@ -247,7 +247,7 @@ impl Rig {
         }
     }
 
-    /// Nothing is in the way any more: everything that is held anywhere arrives. Says how long that took.
+    /// Runs without faults until all frames are mirrored. Returns the elapsed milliseconds.
     fn finish(&mut self) -> u64 {
         let begun = self.now;
         while self.copies.iter().any(|(_, durable)| *durable < FRAMES) {
@@ -287,7 +287,7 @@ impl Rig {
         }
         let allotted: u64 = self.link.connections.values().map(|connection| connection.core.allotted()).sum();
         assert!(allotted <= BUDGET, "{allotted} bytes are allotted");
-        // What may still come and what is not stored, but for a frame that overdraws on each connection.
+        // Unused credit plus unstored bytes may exceed the budget by one frame per connection.
         let may_come: i64 = self.sources.values().map(|source| source.credit.max(0)).sum();
         let waits: u64 =
             self.copies.iter().map(|(appended, durable)| (appended - durable) * self.frame_bytes()).sum();
@@ -396,7 +396,7 @@ fn a_connection_that_makes_no_progress_is_noticed_and_does_not_turn_the_others()
     rig.hear();
     rig.open_all();
     rig.hear();
-    // Node 2 has something and sends nothing; node 1 does.
+    // Node 2 has frames but sends none, unlike node 1.
     for _ in 0..99 {
         rig.pass(100);
         let main = rig.sources.get_mut(&ConnectionId::Main).unwrap();
@@ -434,7 +434,7 @@ fn holders_that_are_out_of_reach_are_tried_more_and_more_rarely_and_turn_nobody(
 #[test]
 fn a_source_whose_word_is_old_is_turned_away_from() {
     let mut rig = Rig::new(&[&[1], &[3]]);
-    // It says that node 2 has the shard, which says that it has not.
+    // The source names node 2 as the holder, but node 2 rejects the shard.
     rig.hints = Some(vec![2]);
     let mut fetches = 0;
     while rig.reconnects == 0 {
@@ -546,7 +546,7 @@ fn op() -> impl Strategy<Value = Op> {
 }
 
 proptest! {
-    /// Whatever happens, `Rig::check` holds after every step; and once nothing happens any more, everything arrives soon.
+    /// `check_invariants` passes after every step, and all frames arrive soon after the faults stop.
     #[test]
     fn a_shard_is_on_one_connection_and_the_credit_is_kept(
         holders in proptest::collection::vec(proptest::collection::btree_set(1..5u32, 1..3), 4),
@@ -587,7 +587,7 @@ proptest! {
                 }
                 Op::Retire(node) => {
                     rig.step(ConnectionsInput::Retire(NodeId(node)));
-                    // It was no failure, so the node may be dialled again at once.
+                    // Retiring is not a failure, so the node may be dialled again immediately.
                     rig.opened.retain(|(_, opened)| opened.0 != node);
                 }
                 Op::Pass(millis) => rig.pass(millis),
@@ -598,7 +598,7 @@ proptest! {
             }
         }
         rig.finish();
-        // No node is dialled again and again.
+        // No node is dialled twice at the same instant.
         for pair in rig.opened.windows(2) {
             let (first, second) = (pair[0], pair[1]);
             prop_assert!(first.1 != second.1 || first.0 != second.0, "{:?}", rig.opened);

@@ -1,7 +1,7 @@
-//! Nodes that are asked for what a link's source has dropped.
+//! Pools connections to the nodes that are queried for frames that a link's source has dropped.
 //!
-//! In: who is to be asked. Out: connections to those that answer. Must never wait for one dead node after the other: a link is given up that makes
-//! no progress for a few seconds.
+//! Nodes are dialled concurrently. Waiting for dead nodes one by one would take too long, because a link reconnects
+//! after a few seconds without progress.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -14,25 +14,26 @@ use crate::session::Session;
 use crate::sources::Source;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(3);
-/// A connection is kept for so long after it was used.
+/// A pooled connection is closed after being unused for this long.
 const IDLE_FOR: Duration = Duration::from_secs(5);
-/// A node that was not reached is not tried again for so long, for all shards.
+/// An unreachable node is not dialled again for this long, for any shard.
 const SHUNNED_FOR: Duration = Duration::from_secs(60);
 
-/// What becomes of dialling a node.
+/// A pending attempt to open a session with a node.
 pub(crate) type Opening = BoxFuture<'static, Result<Session, String>>;
 
-/// Nodes that were asked lately.
+/// Open sessions and recent failures of the nodes queried lately.
 #[derive(Default)]
 pub(crate) struct Contacts {
-    /// Connections, and when they were used last.
+    /// Idle sessions and the time of their last use.
     sessions: HashMap<NodeId, (Session, Instant)>,
-    /// Nodes that were not reached, or said nothing, and when.
+    /// Nodes that could not be reached or did not respond, and when that happened.
     shunned: HashMap<NodeId, Instant>,
 }
 
 impl Contacts {
-    /// Takes the connection to a node; none: it was not reached, now or lately. Where it has to be made, those to `others` are made beside it.
+    /// Takes the session to `source` out of the pool. If it must be dialled, `others` are dialled concurrently. Returns
+    /// `None` if the node is unreachable or recently was.
     pub async fn take(
         &mut self,
         source: &Source,
@@ -63,12 +64,12 @@ impl Contacts {
         self.sessions.contains_key(&source.node) || self.shunned.contains_key(&source.node)
     }
 
-    /// Keeps a connection for the next time.
+    /// Returns a session to the pool.
     pub fn put_back(&mut self, node: NodeId, session: Session) {
         self.sessions.insert(node, (session, Instant::now()));
     }
 
-    /// Asks a node no more for a while.
+    /// Skips a node for [`UNREACHABLE_BACKOFF`].
     pub fn shun(&mut self, node: NodeId) {
         self.shunned.insert(node, Instant::now());
     }

@@ -1,64 +1,65 @@
-//! The credit of one connection: what its source may still send, and what came and is not stored yet, are together no
-//! more than what the connection was allotted.
+//! Flow-control credit of one connection. The source's unused credit plus the received but unstored bytes never exceed
+//! the connection's allotment.
 
 use meridian_types::Timestamp;
 
-/// See the module. `allotted` = given and not used + in hand + `owed`, at any time.
+/// Credit accounting in bytes. Invariant: `allotted` = granted but unused + buffered + `owed`.
 #[derive(Debug)]
 pub(crate) struct Credit {
-    /// What the connection has of the link's budget. While more than `wanted`, it falls with whatever becomes free.
+    /// The connection's share of the link's budget. While above `target`, it shrinks as bytes are released.
     allotted: u64,
-    /// What it shall have.
+    /// The share that the connection should have.
     wanted: u64,
-    /// Credit to give, saved up so that it is worth a message. Below zero: what is in hand from an earlier connection is
-    /// that much more than was allotted, so that much of what becomes free is not to be given.
+    /// Credit not yet granted, accumulated until it is worth a message. Negative if the bytes buffered from an earlier
+    /// connection exceed the allotment; released bytes then pay that off first.
     owed: i64,
-    /// What the source has and has not used is to be asked back.
+    /// Whether the source must be asked to return its unused credit.
     withdraw: bool,
-    /// Since when the source owes an answer to that, and of how much.
+    /// The time and size of a withdrawal request that the source has not answered.
     asked: Option<(Timestamp, u64)>,
 }
 
 impl Credit {
-    /// Of a connection that may have so much.
+    /// Creates the credit of a connection that is allotted `bytes`.
     pub fn new(bytes: u64) -> Self {
         Self { allotted: bytes, wanted: bytes, owed: signed(bytes), withdraw: false, asked: None }
     }
 
-    /// What the connection has of the budget.
+    /// The connection's current share of the link's budget.
     pub fn allotted(&self) -> u64 {
         self.allotted
     }
 
-    /// What it shall have.
+    /// The share that the connection should have.
     pub fn wanted(&self) -> u64 {
         self.wanted
     }
 
-    /// Since when the source has not said what it gives back.
+    /// When the unanswered withdrawal request was sent, if there is one.
     pub fn unanswered(&self) -> Option<Timestamp> {
         self.asked.map(|(since, _)| since)
     }
 
-    /// The clock has jumped back.
+    /// Clamps the time of the pending withdrawal after the clock has jumped back.
     pub fn forgive(&mut self, now: Timestamp) {
         self.asked = self.asked.map(|(since, bytes)| (since.min(now), bytes));
     }
 
-    /// A connection has begun or ended: nothing is given on it. What is in hand still fills memory until it is durable.
+    /// Resets the granted credit when a connection opens or closes. `buffered` bytes still count until they are
+    /// durable.
     pub fn anew(&mut self, in_hand: u64) {
         self.owed = signed(self.allotted) - signed(in_hand);
         (self.withdraw, self.asked) = (false, None);
         self.settle();
     }
 
-    /// So many bytes fill memory no more.
+    /// Records that `bytes` no longer occupy memory.
     pub fn freed(&mut self, bytes: u64) {
         self.owed += signed(bytes);
         self.settle();
     }
 
-    /// The connection shall have so much from now on.
+    /// Sets the connection's target share to `bytes`.
     pub fn allot(&mut self, bytes: u64) {
         self.wanted = bytes;
         if let Some(more @ 1..) = bytes.checked_sub(self.allotted) {
@@ -69,7 +70,7 @@ impl Credit {
         self.withdraw = self.allotted > self.wanted;
     }
 
-    /// What to ask back of the source, once.
+    /// Returns the amount that the source should be asked to return, once per withdrawal.
     pub fn take_withdrawal(&mut self, now: Timestamp) -> Option<u64> {
         if !self.withdraw || self.asked.is_some() {
             return None;
@@ -83,15 +84,15 @@ impl Credit {
         Some(excess)
     }
 
-    /// The source has given back so much. The rest it has used: that becomes free as it is stored.
+    /// Records that the source returned `bytes`. It has used the rest, which is released once stored.
     pub fn withdrawn(&mut self, bytes: u64) {
         if let Some((_, asked)) = self.asked.take() {
-            // A peer's word.
+            // The amount comes from a peer, so cap it at the request.
             self.freed(bytes.min(asked));
         }
     }
 
-    /// What to give now, if it is anything and at least so much.
+    /// Takes the credit to grant now, if it is positive and at least `min_bytes`.
     pub fn take_owed(&mut self, at_least: u64) -> Option<u64> {
         let owed = u64::try_from(self.owed).ok().filter(|owed| *owed > 0 && *owed >= at_least)?;
         self.owed = 0;
@@ -106,7 +107,7 @@ impl Credit {
     }
 }
 
-/// Bytes in memory, or a setting of such: far below the limit.
+/// Converts a size in memory, which is always far below `i64::MAX`.
 fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }

@@ -1,7 +1,8 @@
-//! The way of frames from a link to a shard's copy where their source has dropped some: the others are asked for those first.
+//! Passes frames from a link to a mirrored shard, and first tries to fetch from other nodes any frames that the source
+//! has dropped.
 //!
-//! In: what a link hands over, and whom one can ask. Out: frames and checkpoints for the copy, in their order. A shard has a task of its own while
-//! that goes on, so that the link's other shards do not wait. Must never let a frame pass a checkpoint before it.
+//! A shard gets its own task during that time, so that the link's other shards do not wait. A frame never overtakes an
+//! earlier checkpoint.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,34 +27,34 @@ use crate::session::{Dialer, Session, open};
 use crate::sources::{KnownNodes, Source};
 use crate::split_frames;
 
-/// What one node may have on its way; one frame may be larger.
+/// Credit granted to each queried node. A single frame may exceed it.
 const CREDIT_BYTES: u64 = 8 << 20;
-/// A node that says nothing for so long is given up.
+/// A node that sends nothing for this long counts as unreachable.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// A node is not asked again for so long for what it does not have. It may get that from others.
+/// How long a node is not asked again for frames that it lacks. It may obtain them from others later.
 const MISSING_FOR: Duration = Duration::from_secs(10);
 
-/// What this region makes of frames that others have dropped before they came here.
+/// Decides how this region treats frames that the source dropped before they were mirrored here.
 pub trait DroppedFrames: Send + Sync + 'static {
-    /// Whether any of their events are worth asking others for.
+    /// Whether any events in `run` are worth requesting from other nodes.
     fn are_missed(&self, shard: ShardId, run: Dropped) -> BoxFuture<'_, bool>;
 
-    /// It goes on without them. These regions could not be asked for them.
+    /// Reports that the mirror continues without `run`. `unreachable_regions` could not be queried for it.
     fn skip(&self, shard: ShardId, run: Dropped, unasked: Vec<RegionName>) -> BoxFuture<'_, ()>;
 }
 
-/// Everybody who may have what a link's source has dropped.
+/// Fetches frames that a link's source has dropped from the other nodes that may have them.
 pub(crate) struct Others {
     pub me: NodeIdentity,
     pub dialer: Arc<dyn Dialer>,
     pub vetting: Vetting,
     pub nodes: KnownNodes,
     pub dropped: Arc<dyn DroppedFrames>,
-    /// One is asked at a time, for all shards.
+    /// The lock ensures that one node is queried at a time, across all shards.
     pub contacts: Mutex<Contacts>,
 }
 
-/// The shards of a link that are on such a way.
+/// The gap-filling tasks of a link, at most one per shard.
 pub(crate) struct Detours {
     others: Option<Arc<Others>>,
     open: HashMap<ShardId, Detour>,
@@ -61,9 +62,9 @@ pub(crate) struct Detours {
 
 struct Detour {
     parcels: mpsc::UnboundedSender<Parcel>,
-    /// Held by each parcel that has not arrived.
+    /// Cloned into each batch that has not been appended yet.
     under_way: Arc<()>,
-    /// When it got the last one. For a while it knows whom not to ask.
+    /// When the worker got its last batch. It is retained for a while, because it caches which nodes lack frames.
     used: Instant,
     task: AbortHandle,
 }
@@ -74,7 +75,7 @@ impl Drop for Detour {
     }
 }
 
-/// As many bytes of them are under way as the link has credit.
+/// Frames queued for a worker. The link's credit bounds the total queued bytes.
 struct Parcel {
     epoch: LeaderEpoch,
     frames: Vec<Frame>,
@@ -82,12 +83,12 @@ struct Parcel {
 }
 
 impl Detours {
-    /// None yet. Without others the copy takes what comes.
+    /// Creates an empty set. Without a `filler`, frames go straight to the mirror.
     pub fn new(others: Option<Arc<Others>>) -> Self {
         Self { others, open: HashMap::new() }
     }
 
-    /// Hands frames to this leadership of a copy. Returns false once the node stops.
+    /// Hands frames to the mirror's leadership `epoch`. Returns false once the node is stopping.
     pub async fn copy(&mut self, copy: &ShardHandle, epoch: LeaderEpoch, frames: Vec<Frame>) -> bool {
         let is_open = |detour: &Detour| Arc::strong_count(&detour.under_way) > 1;
         let is_behind = self.open.get(&copy.id).is_some_and(is_open);
@@ -125,7 +126,7 @@ impl Detour {
     }
 }
 
-/// What nodes have said that they do not have, and until when that counts.
+/// The frames that nodes have reported missing, and when that information expires.
 struct Known {
     missing: Missing,
     until: Instant,
@@ -143,7 +144,7 @@ impl Known {
 }
 
 impl Others {
-    /// Hands frames over in their order. What a leadership that is over was meant to get, the link asks for anew.
+    /// Appends frames in order. If the leadership ends, the rest is dropped and the link fetches it again.
     async fn carry(&self, copy: &ShardHandle, epoch: LeaderEpoch, frames: Vec<Frame>, known: &mut Known) {
         let mut run = Vec::new();
         for frame in frames {
@@ -164,7 +165,8 @@ impl Others {
         }
     }
 
-    /// Brings a copy behind what a checkpoint stands for, with as much of that as anybody has. None: its leadership is over.
+    /// Advances the mirror past the range of `checkpoint`, with as many of its frames as any node has. Returns `None`
+    /// if the leadership has ended.
     async fn search(
         &self,
         copy: &ShardHandle,
@@ -174,7 +176,7 @@ impl Others {
     ) -> Option<()> {
         let shard = copy.id;
         let Ok(run) = Dropped::of(&checkpoint) else {
-            // The copy says what is wrong with it.
+            // The shard reports the invalid checkpoint itself.
             copy.copy(epoch, vec![checkpoint]).await;
             return None;
         };
@@ -185,7 +187,7 @@ impl Others {
             progress.leads.filter(|leads| *leads == epoch && progress.fault.is_none())?;
             match search.next(progress.appended.next()) {
                 None => {
-                    // Of a leadership that ends, a node's answer may have been cut short: that is forgotten.
+                    // Cache only on success: a response may be cut short when the leadership ends.
                     known.missing = search.into_missing();
                     return Some(());
                 }
@@ -194,7 +196,7 @@ impl Others {
                     search.heard(source, answer);
                 }
                 Some(Next::Take(checkpoint, unasked)) => {
-                    // What came is counted as missed until it is applied.
+                    // Received frames count as missing until they are applied.
                     let before = progress.appended;
                     until(&mut copy.watch(), epoch, |progress| progress.applied >= before)
                         .await
@@ -209,7 +211,7 @@ impl Others {
         }
     }
 
-    /// Asks a node, unless it was not reached lately.
+    /// Queries a node, unless it was recently unreachable.
     async fn ask(
         &self,
         source: &Source,
@@ -240,7 +242,7 @@ impl Others {
     }
 }
 
-/// Has a copy take what a node has of the frames behind its end, up to the last that is missed.
+/// Fetches the frames after the mirror's end, up to `last`, from one node and appends them.
 async fn ask(
     session: &mut Session,
     copy: &ShardHandle,
@@ -271,7 +273,7 @@ async fn ask(
                 let Ok(mut frames) = split_frames(message.frames, message.count) else {
                     return come(Answer::Silent);
                 };
-                // What was on its way when something else was asked for.
+                // Discard frames that were still in flight from an earlier fetch.
                 frames.retain(|frame| frame.header.shard_id() == copy.id && frame.header.last_seq() >= next);
                 let mut run = Vec::new();
                 let mut dropped = None;
@@ -289,7 +291,7 @@ async fn ask(
                     || copy.copy(epoch, run).await && has(&mut copy.watch(), epoch, next.prev()).await;
                 session.ask(Out::Credit(v1::LinkCredit { bytes }));
                 match dropped {
-                    // Whoever leads now asks for all of it.
+                    // The new leader fetches the whole range again.
                     _ if !has_run => break Answer::Lacks,
                     Some(_) if next > first => break Answer::Brought,
                     Some(checkpoint) if Dropped::of(&checkpoint).is_ok() => {
@@ -308,12 +310,12 @@ async fn ask(
     answer
 }
 
-/// Waits until a copy has a frame. False: it will not get it in this leadership.
+/// Waits until the mirror has appended `seq`. Returns false if the leadership ends or faults first.
 async fn has(watch: &mut watch::Receiver<Progress>, epoch: LeaderEpoch, seq: Seq) -> bool {
     until(watch, epoch, |progress| progress.appended >= seq).await
 }
 
-/// Waits until a copy is so far. False: it will not be in this leadership.
+/// Waits until `is_reached` is true of the mirror's progress. Returns false if the leadership ends or faults first.
 async fn until(
     watch: &mut watch::Receiver<Progress>,
     epoch: LeaderEpoch,

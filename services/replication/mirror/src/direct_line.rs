@@ -1,15 +1,16 @@
-//! The way back from a relay to the origin: when the direct line is tried, and when it is trusted again.
+//! Decides when a link that uses a relay retries the direct connection to the origin, and when it trusts that
+//! connection again.
 //!
-//! A line that connects and carries nothing, as one that swallows large packets, costs the link its progress each time that it
-//! is tried. So it counts only once it has delivered, and is tried more and more rarely until then.
+//! A connection that opens but delivers nothing (for example, because large packets are dropped) stalls the link on
+//! every attempt. It is therefore trusted only after it has delivered, and retried with exponential backoff until then.
 
 use std::time::Duration;
 
-/// How often the origin is tried while frames come through a relay, and how rarely one is that came to nothing.
+/// Bounds of the interval at which the origin is tried while frames come through a relay.
 const FIRST: Duration = Duration::from_secs(5);
 const LAST: Duration = Duration::from_secs(320);
 
-/// See the module.
+/// Backoff and trial state of the direct connection to the origin.
 #[derive(Debug)]
 pub(crate) struct DirectLine {
     wait: Duration,
@@ -17,7 +18,6 @@ pub(crate) struct DirectLine {
 }
 
 impl DirectLine {
-    /// No relay yet.
     pub fn new() -> Self {
         Self { wait: FIRST, on_trial: false }
     }
@@ -27,22 +27,23 @@ impl DirectLine {
         self.wait
     }
 
-    /// The relay is left for a direct line.
+    /// Records that the link has left the relay for a direct connection.
     pub fn tried(&mut self) {
         self.on_trial = true;
     }
 
-    /// Whether the direct line has yet to show that it carries anything.
+    /// Whether the direct connection has yet to deliver anything.
     pub fn is_on_trial(&self) -> bool {
         self.on_trial
     }
 
-    /// The direct line has delivered, or is level.
+    /// Records that the direct connection has delivered frames or is caught up.
     pub fn delivered(&mut self) {
         *self = Self::new();
     }
 
-    /// The direct line is lost. Whether that was before it delivered anything: then the relay is to be asked again at once.
+    /// Records the loss of the direct connection. Returns true if it had delivered nothing, in which case the link
+    /// returns to the relay immediately.
     pub fn lost(&mut self) -> bool {
         let was_on_trial = std::mem::take(&mut self.on_trial);
         if was_on_trial {

@@ -1,4 +1,4 @@
-//! How far other regions have a shard of this region on stable storage, and who waits for that.
+//! Tracks how far other regions have durably stored this region's shards, and notifies those waiting for it.
 
 use std::collections::BTreeMap;
 
@@ -9,33 +9,33 @@ use parking_lot::{Mutex, RwLock};
 /// A region's report for a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DurableMark {
-    /// Up to where.
+    /// The last durable seq.
     pub seq: Seq,
-    /// Sums over what is durable there.
+    /// Totals of the frames that are durable in that region.
     pub totals: Totals,
-    /// The incarnation of the hosting region, and the leadership of its copy: a mark of an older one is ignored.
+    /// The mirroring region's incarnation and the mirror's leader epoch. A mark with an older pair is ignored.
     pub hosting: (u32, LeaderEpoch),
 }
 
-/// How many wait before those are looked for that do not wait any more, at least.
+/// Cancelled waiters are not swept until there are more waiters than this.
 const WAITING_LEAST: usize = 1024;
 
-/// Somebody who waits until other regions have a frame.
+/// Waits until other regions have durably stored a frame.
 pub trait AwaitsRegions: Send {
-    /// Whether it still waits.
+    /// Returns false once the waiter has been cancelled.
     fn is_waiting(&self) -> bool;
 
-    /// They have it.
+    /// Called when enough regions have the frame.
     fn tell(self: Box<Self>);
 }
 
 struct Waiting {
-    /// How many other regions.
+    /// How many other regions must have the frame.
     others: usize,
     who: Box<dyn AwaitsRegions>,
 }
 
-/// By frame, and by when they came.
+/// The waiters of one shard, ordered by seq and then by arrival.
 type WaitingFor = BTreeMap<(Seq, u64), Waiting>;
 
 #[derive(Default)]
@@ -46,17 +46,17 @@ struct AllWaiting {
     clean_at: usize,
 }
 
-/// The newest report of each region for each shard. In memory alone: links repeat theirs when they connect.
+/// The latest report of each region for each shard. Not persisted, because links resend their reports on connecting.
 #[derive(Default)]
 pub struct DurableBoard {
     marks: RwLock<BTreeMap<ShardId, BTreeMap<RegionName, DurableMark>>>,
-    /// Locked before the marks are read: nobody misses the report that he waits for.
+    /// Locked before `marks` is read, so that no waiter misses its report.
     waiting: Mutex<AllWaiting>,
 }
 
 impl DurableBoard {
-    /// Takes a report. One of an older leadership of the copy, or further back in the same, changes nothing. Whether it
-    /// was news.
+    /// Records a report and returns whether it was new. A report from an older leadership, or with a lower seq in the
+    /// same one, is ignored.
     pub fn report(&self, shard: ShardId, region: &RegionName, mark: DurableMark) -> bool {
         let newer = {
             let mut board = self.marks.write();
@@ -74,7 +74,7 @@ impl DurableBoard {
         newer
     }
 
-    /// Tells somebody once so many other regions have a frame of a shard, perhaps at once.
+    /// Notifies `waiter` once `required_regions` other regions have frame `seq`, which may be immediately.
     pub fn when_in(&self, shard: ShardId, seq: Seq, others: usize, who: Box<dyn AwaitsRegions>) {
         let mut all = self.waiting.lock();
         if self.that_have(shard, seq).len() >= others {
@@ -84,7 +84,7 @@ impl DurableBoard {
         all.add(shard, seq, Waiting { others, who });
     }
 
-    /// Tells those who waited for what a shard's regions have now.
+    /// Notifies the waiters of `shard` whose frame is now in enough regions.
     fn tell(&self, shard: ShardId) {
         let mut told = Vec::new();
         {
@@ -105,14 +105,14 @@ impl DurableBoard {
         told.into_iter().for_each(|who| who.tell());
     }
 
-    /// The reports for a shard.
+    /// Returns each region's report for a shard.
     pub fn of(&self, shard: ShardId) -> Vec<(RegionName, DurableMark)> {
         let board = self.marks.read();
         let marks = board.get(&shard).into_iter().flatten();
         marks.map(|(region, mark)| (region.clone(), *mark)).collect()
     }
 
-    /// All reports.
+    /// Returns the reports of all shards and regions.
     pub fn all(&self) -> Vec<(ShardId, RegionName, DurableMark)> {
         let board = self.marks.read();
         let of_shard = |(shard, marks): (&ShardId, &BTreeMap<RegionName, DurableMark>)| {
@@ -121,7 +121,7 @@ impl DurableBoard {
         board.iter().flat_map(of_shard).collect()
     }
 
-    /// The regions that have a frame of a shard.
+    /// Returns the regions that have durably stored frame `seq` of a shard.
     pub fn that_have(&self, shard: ShardId, seq: Seq) -> Vec<String> {
         let board = self.marks.read();
         let marks = board.get(&shard).into_iter().flatten();
@@ -135,7 +135,7 @@ impl AllWaiting {
         self.count += 1;
         self.shards.entry(shard).or_default().insert((seq, self.came), waiting);
         if self.count > self.clean_at.max(WAITING_LEAST) {
-            // A region may be away for days, and nobody waits for so long.
+            // A region may be down for days, and waiters time out long before that.
             self.shards.retain(|_, waiting| {
                 waiting.retain(|_, waiting| waiting.who.is_waiting());
                 !waiting.is_empty()

@@ -1,8 +1,8 @@
-//! The source's end of a link, sans-IO: what may be read from where, and what to push next.
+//! The source's end of a link (sans-IO): validates fetches and picks the frames to push next.
 //!
-//! Only committed and applied frames are ever read. Shards take turns, those that are nearly caught up first, so that a
-//! long catch-up delays no live tail. Of those that catch up the one whose frames are the oldest comes first: what was written at one time lies
-//! together, and is read from the disk once.
+//! Only committed and applied frames are read. Nearly caught-up ("live") shards go first, so that a long catch-up does
+//! not delay them. Among the shards that are catching up, the one with the oldest frames goes first: frames written at
+//! the same time are adjacent on disk and are then read only once.
 
 use std::collections::BTreeMap;
 
@@ -12,113 +12,103 @@ use meridian_types::{Hlc, Seq, ShardId};
 use crate::frames::is_run;
 use crate::protocol::{RefusedReason, SourceMark};
 
-/// Bytes read and pushed at a time: what is read with each other of a volume, so that shards that lie side by side stay together.
+/// Bytes read and pushed at a time. Equal to the volume's read span, so that shards that are adjacent on disk advance
+/// together.
 const CHUNK_BYTES: u64 = meridian_storage::VolumeReader::SPAN_BYTES_MAX;
-/// The largest frame.
 const LARGEST_BYTES: u64 = (FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX) as u64;
-/// How many reads may be under way, each of another shard: while one waits for the disk, another is copied and checked.
+/// Maximum number of reads in flight, each of a different shard. While one waits for the disk, another is copied and
+/// checked.
 const READS_MAX: usize = 2;
-/// A shard with fewer frames to go counts as live.
+/// A shard that lags by fewer frames than this counts as live.
 const LIVE_WITHIN: u64 = 256;
-/// Of the reads of shards that catch up one in so many goes by turn.
+/// Every nth catch-up read picks its shard round-robin instead of by age.
 const IN_TURN_EVERY: u64 = 4;
-/// Under load a live shard always has something: after so many reads of live ones, one that catches up has its turn.
+/// After this many consecutive live reads, a catch-up read runs. Under load, live shards would otherwise starve it.
 const LIVE_IN_A_ROW: u32 = 8;
 
-/// What happens to a feed. `turn` numbers the fetches of a link, so that the answer to an abandoned one is told apart.
+/// An input to [`Feed::step`]. `fetch_id` numbers a link's fetches, so that results for an abandoned fetch can be
+/// ignored.
 #[derive(Clone, Debug)]
 pub enum FeedInput {
-    /// The copy wants a shard from `from` on, and holds the frame before with `chain_before`.
+    /// The mirror requests a shard starting at `from`.
     Fetch {
-        /// Which.
         shard: ShardId,
-        /// The first wanted.
+        /// The first requested seq.
         from: Seq,
-        /// The last wanted; none: whatever comes, for ever.
+        /// The last requested seq, or `None` to follow the shard indefinitely.
         through: Option<Seq>,
-        /// Of the frame before the first.
+        /// The mirror's chain hash of the frame before `from`.
         chain_before: Chain,
-        /// How far the source holds it; none: it has no such shard.
+        /// The source's position in the shard, or `None` if it does not hold the shard.
         mark: Option<SourceMark>,
     },
-    /// The copy wants no more of a shard.
+    /// The mirror cancels its fetch of a shard.
     Stop(ShardId),
-    /// Nothing new will come of a shard here: its replica has left the set.
+    /// The local replica has left the shard's replica set and gets no new frames.
     Left(ShardId),
-    /// The copy can take so many more bytes.
+    /// The mirror grants this many more bytes.
     Credit(u64),
-    /// The copy wants so much credit back, as far as it is not used.
+    /// The mirror asks for up to this much unused credit back.
     Withdraw(u64),
-    /// The source holds more.
+    /// The source's mark for a shard has advanced.
     Advanced(ShardId, SourceMark),
-    /// The chain that was looked up; an error says what is damaged.
+    /// The result of [`FeedEffect::LookUp`]. An error describes the corruption.
     LookedUp {
-        /// Of which.
         shard: ShardId,
-        /// Of which fetch.
         turn: u64,
-        /// The chain, or none where the source lacks the frame.
+        /// The chain hash, or `None` if the source lacks the frame.
         chain: Result<Option<Chain>, String>,
     },
-    /// The frames that were read, contiguous; an error says what is damaged.
+    /// The contiguous frames from a [`FeedEffect::Read`]. An error describes the corruption.
     Read {
-        /// Of which.
         shard: ShardId,
-        /// Of which fetch.
         turn: u64,
-        /// At least one, unless they are not readable yet.
+        /// At least one frame, unless none is readable yet.
         frames: Result<Vec<Frame>, String>,
     },
-    /// Tell the marks that have moved since they were last told, or all of them, as a heartbeat.
+    /// Send the marks that have advanced since they were last sent, or all marks as a heartbeat.
     TellMarks {
-        /// Those that have not moved too.
+        /// Whether to include unchanged marks.
         all: bool,
     },
 }
 
-/// What a feed wants done.
+/// An action that a [`Feed`] asks its driver to perform.
 #[derive(Clone, Debug)]
 pub enum FeedEffect {
-    /// Find the chain through `seq`.
+    /// Look up the chain hash at `seq`.
     LookUp {
-        /// Of which.
         shard: ShardId,
-        /// To be answered with.
+        /// To be echoed in the result.
         turn: u64,
-        /// Of which frame.
         seq: Seq,
     },
-    /// Read frames.
+    /// Read frames from the local replica.
     Read {
-        /// Of which.
         shard: ShardId,
-        /// To be answered with.
+        /// To be echoed in the result.
         turn: u64,
-        /// The first.
+        /// The first seq to read.
         from: Seq,
-        /// At most so many bytes, but at least one frame.
+        /// Size limit. At least one frame is read even if it is larger.
         max_bytes: u64,
     },
-    /// Push frames.
+    /// Send frames to the mirror.
     Push {
-        /// Of which.
         shard: ShardId,
-        /// Which.
         frames: Vec<Frame>,
     },
-    /// So much credit is given back.
+    /// Tell the mirror that this much credit is returned.
     Withdrawn(u64),
-    /// Tell how far the source is.
+    /// Send the source's position in a shard.
     Mark(ShardId, SourceMark),
-    /// This shard cannot be read from there.
+    /// Reject the fetch of a shard.
     Refuse {
-        /// Which.
         shard: ShardId,
-        /// Why.
         reason: RefusedReason,
-        /// The source's last.
+        /// The last seq that the source has.
         last: Seq,
-        /// For people.
+        /// Human-readable explanation.
         message: String,
     },
 }
@@ -128,12 +118,12 @@ struct Wanted {
     turn: u64,
     next: Seq,
     through: Option<Seq>,
-    /// Set while the chain is being looked up.
+    /// The mirror's chain hash, set only until it has been verified.
     chain_before: Option<Chain>,
     mark: SourceMark,
-    /// The mark that the copy was told last.
+    /// The seq of the last mark sent to the mirror.
     told: Seq,
-    /// Of the last frame that was pushed.
+    /// The HLC of the last pushed frame.
     hlc: Hlc,
 }
 
@@ -144,26 +134,26 @@ impl Wanted {
     }
 }
 
-/// The source's end of one link. See the module.
+/// The source's end of one link.
 #[derive(Debug)]
 pub struct Feed {
     chunk: u64,
     largest: u64,
     wanted: BTreeMap<ShardId, Wanted>,
-    /// Below zero after a frame larger than what was left: the copy gives back all of it, so all of it is owed, or
-    /// each such frame would raise for good what may be on its way.
+    /// Remaining credit in bytes; negative after a frame larger than the remainder. The mirror refunds the whole frame,
+    /// so forgetting the overdraft would permanently raise the bytes in flight.
     credit: i64,
     turn: u64,
-    /// What is being read, by turn, and how many bytes of it were asked for. One read at a time of each shard, so that its
-    /// frames leave in order.
+    /// Requested bytes of each read in flight, by fetch ID. A shard has one read at a time, so that its frames are sent
+    /// in order.
     reads: BTreeMap<u64, u64>,
-    /// Credit that the copy wants back. It is answered between reads, each of which counts on what there was as it began; none
-    /// begins before.
+    /// Credit that the mirror wants back. The reply waits for the reads in flight, which rely on the credit they
+    /// started with, and no new read starts until then.
     asked_back: Option<u64>,
-    /// The shard read last by turn, of those catching up and of those live.
+    /// The round-robin position among catch-up shards (index 0) and live shards (index 1).
     last_read: [Option<ShardId>; 2],
     live_in_a_row: u32,
-    /// Reads of shards that catch up.
+    /// Counts the reads of shards that are catching up.
     turns: u64,
 }
 
@@ -174,7 +164,7 @@ impl Default for Feed {
 }
 
 impl Feed {
-    /// A feed that reads up to `chunk` bytes at a time of frames that have up to `largest`.
+    /// Creates a feed with the given read size and maximum frame size, in bytes.
     pub fn of(chunk: u64, largest: u64) -> Self {
         Self {
             chunk,
@@ -190,17 +180,18 @@ impl Feed {
         }
     }
 
-    /// The chain with which the copy holds the frame before the first that it wants, until that was looked up.
+    /// Returns the chain hash that the mirror sent with its fetch, until it has been verified.
     pub fn chain_before(&self, shard: ShardId) -> Option<Chain> {
         self.wanted.get(&shard)?.chain_before
     }
 
-    /// What the copy reads here, for the shell to see whether each is still replicated here: [`FeedInput::Left`].
+    /// The shards being fetched. The driver checks that each is still replicated here (see
+    /// [`FeedInput::ReplicaRemoved`]).
     pub fn wanted(&self) -> impl Iterator<Item = ShardId> {
         self.wanted.keys().copied()
     }
 
-    /// Takes one input and appends what is to be done.
+    /// Handles one input and appends the resulting effects to `out`.
     pub fn step(&mut self, input: FeedInput, out: &mut Vec<FeedEffect>) {
         match input {
             FeedInput::Fetch { shard, from, through, chain_before, mark } => {
@@ -210,7 +201,7 @@ impl Feed {
                 self.wanted.remove(&shard);
             }
             FeedInput::Left(shard) => {
-                // Its mark stands still, so the copy would not be behind, and stay.
+                // Without a rejection the mark would freeze, and the mirror would look caught up and never fail over.
                 if let Some(wanted) = self.wanted.remove(&shard) {
                     let (reason, last) = (RefusedReason::UnknownShard, wanted.mark.seq);
                     let message = "the shard's replica was moved off this node".into();
@@ -238,7 +229,7 @@ impl Feed {
                 self.give_back(out);
             }
             FeedInput::TellMarks { all } => {
-                // A mark is also the word that the chain agrees: none before it is looked up.
+                // A mark also confirms that the chain matches, so none is sent before the lookup.
                 let agreed = self.wanted.iter_mut().filter(|(_, wanted)| wanted.chain_before.is_none());
                 for (&shard, wanted) in agreed {
                     if all || wanted.told != wanted.mark.seq {
@@ -279,7 +270,7 @@ impl Feed {
         };
         let held = from.prev();
         if held > mark.seq {
-            // Only an origin's leader knows that nobody can have more; any other source is merely behind.
+            // Only the origin's leader knows that no node can have more frames. Any other source is merely behind.
             let (reason, what) = if mark.is_origin_leader {
                 (RefusedReason::OriginShorter, "the origin has fewer committed frames than its mirror")
             } else {
@@ -345,7 +336,7 @@ impl Feed {
         let Some(wanted) = self.wanted.get_mut(&shard).filter(|wanted| wanted.turn == turn) else { return };
         let (expected, mark, end) = (wanted.next, wanted.mark, wanted.end());
         let contiguous = |frames: &[Frame]| is_run(frames, shard, expected);
-        // What was applied since the mark was told may come with the rest: it waits for its mark.
+        // The read may include frames beyond the known mark. They wait for the next mark.
         let frames = frames.map(|mut frames| {
             frames.retain(|frame| frame.header.last_seq() <= end);
             frames
@@ -355,7 +346,7 @@ impl Feed {
                 wanted.next = frames.last().map_or(expected, |last| last.header.last_seq().next());
                 wanted.hlc = frames.last().map_or(wanted.hlc, |frame| frame.header.hlc);
                 let bytes: usize = frames.iter().map(Frame::encoded_len).sum();
-                // The last push may overdraw: one frame can be larger than what is left.
+                // The last push may overdraw, because one frame can exceed the remaining credit.
                 self.credit = self.credit.saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
                 out.push(FeedEffect::Push { shard, frames });
             }
@@ -381,8 +372,9 @@ impl Feed {
         }
     }
 
-    /// The next shard that has something to read, and whether by turn: of those that are live always; of those that are not the oldest, but
-    /// now and then by turn too, for one may be far older than the rest, or a clock wrong.
+    /// Picks the next live or catch-up shard to read, and returns whether it was picked round-robin. Live shards always
+    /// are. Catch-up shards go oldest first, but periodically round-robin, because one may be far older than the rest
+    /// or have a wrong clock.
     fn next_of(&self, live: bool) -> Option<(ShardId, bool)> {
         let last = self.last_read[usize::from(live)];
         let ready = |wanted: &Wanted| {
@@ -399,8 +391,8 @@ impl Feed {
         next.map(|(shard, _)| (*shard, by_turn))
     }
 
-    /// How much one more read may bring. There is credit left for it whatever those under way bring, so that together they overdraw
-    /// no more than one read does: by its last frame.
+    /// Returns the size limit for one more read, if one may start. The worst case of the reads in flight is reserved,
+    /// so that all reads together overdraw by at most one frame.
     fn room(&self) -> Option<u64> {
         if self.reads.len() >= READS_MAX || self.asked_back.is_some() {
             return None;
@@ -411,7 +403,7 @@ impl Feed {
         (left > 0).then_some(left.min(self.chunk))
     }
 
-    /// Starts the next reads: live shards first, but never they alone.
+    /// Starts the next reads. Live shards have priority but cannot starve the others.
     fn read_next(&mut self, out: &mut Vec<FeedEffect>) {
         while let Some(max_bytes) = self.room() {
             let live_first = self.live_in_a_row < LIVE_IN_A_ROW;

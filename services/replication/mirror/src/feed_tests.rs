@@ -1,22 +1,22 @@
-//! The feed's laws, each in a few steps.
+//! Unit tests of `Feed`.
 
 use meridian_storage::FrameHeader;
 
 use super::*;
 use crate::tests_support::{chain_at, log, mark, shard};
 
-/// A feed over logs in memory, which answers what it asks.
+/// A feed whose lookups and reads are served from in-memory logs.
 struct Rig {
     feed: Feed,
     logs: BTreeMap<ShardId, Vec<Frame>>,
-    /// What could not be answered at once, because it is held back.
+    /// Effects queued while `defer` is set.
     held: Vec<FeedEffect>,
     hold: bool,
 }
 
 impl Rig {
     fn with(logs: impl IntoIterator<Item = (ShardId, Vec<Frame>)>) -> Self {
-        // Frames may be so large that there is never room for a second read.
+        // An unlimited frame size leaves no credit for a second concurrent read.
         Self::of(Feed::of(CHUNK_BYTES, u64::MAX), logs)
     }
 
@@ -24,7 +24,7 @@ impl Rig {
         Self { feed, logs: logs.into_iter().collect(), held: Vec::new(), hold: false }
     }
 
-    /// Takes an input and all that follows from it; what goes to the copy is returned.
+    /// Handles an input and all resulting I/O, and returns the effects addressed to the mirror.
     fn step(&mut self, input: FeedInput) -> Vec<FeedEffect> {
         let mut out = Vec::new();
         self.feed.step(input, &mut out);
@@ -63,7 +63,7 @@ impl Rig {
         to_copy
     }
 
-    /// Answers what was held back.
+    /// Stops deferring and runs the queued effects.
     fn release(&mut self) -> Vec<FeedEffect> {
         self.hold = false;
         let held = std::mem::take(&mut self.held);
@@ -229,10 +229,10 @@ fn what_a_frame_overdraws_is_owed() {
     let one = frames[0].encoded_len() as u64;
     let mut rig = Rig::with([(a, frames.clone())]);
     rig.fetch(a, 1, mark(40));
-    // Less than a frame: one comes all the same, or it never would.
+    // One frame is pushed although the credit is smaller, or it could never be sent.
     let out = rig.step(FeedInput::Credit(100));
     assert_eq!(pushed(&out), frames[..1]);
-    // The copy gives back all that it got. Were the overdraft forgotten, each round would be 988 bytes larger.
+    // The mirror refunds all it received. If the overdraft were forgotten, each round would be 988 bytes larger.
     let mut seen = 1;
     for _ in 0..30 {
         let out = rig.step(FeedInput::Credit(one));
@@ -254,7 +254,7 @@ fn live_shards_come_first_but_never_they_alone() {
     rig.hold = true;
     let mut reads = Vec::new();
     rig.step(FeedInput::Credit(PLENTY));
-    // By the time of each answer the live shard has something new.
+    // The live shard gets a new frame before each read completes.
     for i in 2..60 {
         let Some(FeedEffect::Read { shard, .. }) = rig.held.last() else { panic!("a read") };
         reads.push(*shard);
@@ -300,12 +300,12 @@ fn two_shards_are_read_at_once_where_the_credit_allows_for_both() {
     assert_eq!(reads(&begun(7 * one)), [(a, 4 * one), (b, one)]);
     let mut rig = begun(PLENTY);
     assert_eq!(reads(&rig), [(a, 4 * one), (b, 4 * one)], "and no more than two");
-    // The second is answered first, and the shard that waits has its turn.
+    // The second read completes first, and the waiting shard is read next.
     let FeedEffect::Read { shard: second, turn, .. } = rig.held.remove(1) else { panic!("a read") };
     let frames = rig.logs[&second][..4].to_vec();
     rig.step(FeedInput::Read { shard: second, turn, frames: Ok(frames) });
     assert_eq!(reads(&rig).iter().map(|(s, _)| *s).collect::<Vec<_>>(), [a, c], "never two of one shard");
-    // Credit that is asked back waits for both, and nothing more is read before.
+    // A withdrawal waits for both reads, and no new read starts until it is answered.
     let out = rig.step(FeedInput::Withdraw(one));
     assert!(out.is_empty());
     rig.held.retain(|effect| matches!(effect, FeedEffect::Read { .. }));
@@ -367,7 +367,7 @@ fn a_replica_that_leaves_the_set_after_it_was_asked_for_is_refused() {
     rig.fetch(a, 1, mark(5));
     rig.fetch(b, 1, mark(5));
     assert_eq!(rig.feed.wanted().collect::<Vec<_>>(), [a, b]);
-    // A read is under way when it leaves.
+    // A read is in flight when the replica is removed.
     rig.hold = true;
     rig.step(FeedInput::Advanced(a, mark(9)));
     let out = rig.step(FeedInput::Left(a));
@@ -394,7 +394,7 @@ fn credit_is_given_back_as_far_as_it_is_not_used_and_not_under_a_read() {
         _ => None,
     };
     assert_eq!(withdrawn(&rig.step(FeedInput::Withdraw(frame))), Some(frame));
-    // A read counts on what there was as it began: two frames' worth.
+    // A read relies on the credit it started with, here two frames' worth.
     rig.hold = true;
     rig.step(FeedInput::Advanced(a, mark(9)));
     assert!(rig.step(FeedInput::Withdraw(9 * frame)).is_empty());

@@ -1,40 +1,39 @@
-//! How old a shard's frames are, whatever the clocks say.
+//! Estimates the age of a shard's frames without trusting their timestamps.
 //!
-//! Frames carry the time of whoever wrote them, and clocks are corrected: by them a frame may come from the future for an hour, or
-//! be an hour old when it was just written. So it is noted when a log was seen to have grown, on a clock that only goes forward.
-//! A frame came between two observations; its own time says where between them. Of what was there at the first observation its own time is all
-//! there is, and where even that cannot be, its age is not known. Pure.
+//! A frame carries its writer's time, and after a clock correction that can be an hour off in either direction. This
+//! module therefore records on a monotonic clock when the log was observed to grow. A frame arrived between two
+//! observations, and its timestamp only picks a point in that interval. For frames older than the first observation
+//! only the timestamp is available; if that is impossible, the age is unknown.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use meridian_types::{Seq, Timestamp};
 
-/// The most observations that are kept. Beyond that two become one: an age is as exact as it is young.
+/// Beyond this many observations, two are merged, so older ages are less precise.
 const KEPT: usize = 64;
-/// How far two regions' clocks may be apart before a frame's own time means nothing, in milliseconds.
+/// The clock skew between regions beyond which a frame's timestamp is not trusted.
 const APART_MS: u64 = 1_000;
 
-/// See the module.
+/// Observations of a log's growth, from which frame ages are estimated.
 #[derive(Clone, Debug, Default)]
 pub struct FrameAges {
     observations: VecDeque<Observation>,
     last: Option<Timestamp>,
 }
 
-/// Frames that came between two observations.
+/// The frames that arrived between two observations.
 #[derive(Clone, Copy, Debug)]
 struct Observation {
-    /// The last of them.
     through: Seq,
-    /// They were not there then; none: this was the first observation.
+    /// The time of the preceding observation, when the frames were absent. `None` for the first observation.
     after: Option<Timestamp>,
-    /// They were there then.
+    /// The time when the frames were first observed.
     by: Timestamp,
 }
 
 impl FrameAges {
-    /// The log is seen to reach this far. `now` is of a clock that only goes forward.
+    /// Records that the log ends at `end`. `now` must come from a monotonic clock.
     pub fn seen(&mut self, end: Seq, now: Timestamp) {
         if self.observations.back().map_or(Seq::ZERO, |observation| observation.through) < end {
             self.observations.push_back(Observation { through: end, after: self.last, by: now });
@@ -45,7 +44,7 @@ impl FrameAges {
         self.last = Some(now);
     }
 
-    /// Makes one of the two observations that lie closest together for their age. The first stays what it is.
+    /// Merges the two observations that are closest relative to their age. The first one is never merged.
     fn thin_out(&mut self, now: Timestamp) {
         let cost = |at: &usize| {
             let (first, last) = (self.observations[*at], self.observations[*at + 1]);
@@ -58,21 +57,21 @@ impl FrameAges {
         }
     }
 
-    /// How far the log reached at the first observation; none: nobody has looked yet.
+    /// Returns the log's end at the first observation, or `None` if there has been none.
     pub fn found(&self) -> Option<Seq> {
         self.last?;
         let first = self.observations.front().filter(|observation| observation.after.is_none());
         Some(first.map_or(Seq::ZERO, |observation| observation.through))
     }
 
-    /// How old a frame is that says of itself when it was written; none: it is not known.
+    /// Returns the age of frame `seq`, whose own timestamp is `written_at`, or `None` if it is unknown.
     pub fn age(&self, seq: Seq, written: Timestamp, now: Timestamp) -> Option<Duration> {
         let told = now.0.checked_sub(written.0);
         let at = self.observations.partition_point(|observation| observation.through < seq);
         let since = |then: Timestamp| now.0.saturating_sub(then.0);
         let (least, most) = match self.observations.get(at) {
             Some(observation) => (since(observation.by), observation.after.map(since)),
-            // It came after the last observation.
+            // The frame arrived after the last observation.
             None => (0, self.last.map(since)),
         };
         let age = match most {
@@ -90,7 +89,7 @@ mod tests {
 
     const HOUR: u64 = 3_600_000;
 
-    /// Looks once a second, from one time to another, at a log that grows by a frame each time.
+    /// Observes once per second a log that grows by one frame per second.
     fn growing(ages: &mut FrameAges, from: u64, to: u64) {
         for now in (from..=to).step_by(1_000) {
             ages.seen(Seq(now / 1_000), Timestamp(now));
@@ -106,7 +105,7 @@ mod tests {
         let mut ages = FrameAges::default();
         growing(&mut ages, 10 * HOUR, 10 * HOUR + 60_000);
         let (seq, now) = (10 * 3_600 + 50, 10 * HOUR + 60_000);
-        // It was seen at 50 s, and not at 49 s.
+        // The frame was present at 50 s and absent at 49 s.
         assert_eq!(
             age(&ages, seq, 10 * HOUR + 49_600, now),
             Some(10_400),
@@ -159,7 +158,7 @@ mod tests {
             let written = now - seconds * 1_000;
             assert_eq!(age(&ages, written / 1_000, written, now), Some(seconds * 1_000));
         }
-        // By a clock that is a day off it is still about right.
+        // The estimate is still roughly right with a timestamp that is a day off.
         let old = age(&ages, (now - 10 * HOUR) / 1_000, now + 24 * HOUR, now).unwrap();
         assert!((5 * HOUR..=10 * HOUR).contains(&old), "{old}");
     }

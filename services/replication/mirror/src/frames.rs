@@ -1,21 +1,19 @@
-//! Whole frames on the wire: header and payload, one after the other.
+//! Encodes and decodes batches of frames on the wire, as concatenated headers and payloads.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use meridian_storage::{FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader};
 use meridian_types::{Seq, ShardId};
 
-/// Why a message of frames is refused. Nothing of it is used.
+/// The reason why a batch of frames is rejected as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FramesError {
-    /// One of them is no frame, or damaged on the way.
+    /// A frame is malformed or was corrupted in transit.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// The message holds another number of frames than it says.
+    /// The number of frames differs from the count in the message.
     #[error("received {got} frames, but {said} were announced")]
     Count {
-        /// In the message.
         got: usize,
-        /// By the message.
         said: u32,
     },
 }
@@ -49,7 +47,8 @@ pub fn split_frames(mut bytes: Bytes, said: u32) -> Result<Vec<Frame>, FramesErr
     Ok(frames)
 }
 
-/// Whether frames of a shard follow each other from `first` on. A checkpoint may begin before: the copy leaves out what it has.
+/// Whether `frames` all belong to `shard` and are consecutive from `first`. A checkpoint may start earlier, because the
+/// mirror skips what it already has.
 pub fn is_run(frames: &[Frame], shard: ShardId, first: Seq) -> bool {
     let mut next = first;
     frames.iter().all(|Frame { header, .. }| {

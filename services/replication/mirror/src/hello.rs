@@ -1,4 +1,4 @@
-//! Who is at the other end.
+//! The `Hello` handshake, which identifies and validates the peer of a connection.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -7,25 +7,21 @@ use meridian_types::{Boot, ClusterUuid, DiskUuid, Incarnation, NodeId, RegionNam
 use meridian_wire::{ApiError, ConnectedNode, PEER_VERSIONS, Reason, parse_uuid, v1};
 use tonic::Extensions;
 
-/// What a node says of itself.
+/// The identity that a node presents in its `Hello`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeIdentity {
-    /// Its cluster.
     pub cluster: ClusterUuid,
-    /// Its region.
     pub region: RegionName,
-    /// Its number.
     pub node: NodeId,
-    /// Its disk.
     pub disk: DiskUuid,
-    /// How often it has started on that disk.
+    /// How many times the node has started on this disk.
     pub boot: Boot,
-    /// The incarnation of its region that it serves; zero: an older build, which does not say.
+    /// The region incarnation that the node serves. Zero from older builds, which do not send it.
     pub incarnation: Incarnation,
 }
 
 impl NodeIdentity {
-    /// The first message of a link, from either side.
+    /// Builds the first message of a link, which both sides send.
     pub fn to_hello(&self) -> v1::Hello {
         v1::Hello {
             cluster_uuid: self.cluster.to_string(),
@@ -40,26 +36,25 @@ impl NodeIdentity {
     }
 }
 
-/// A peer's Hello, read.
+/// A peer's parsed `Hello`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerHello {
-    /// What it says of itself.
     pub identity: NodeIdentity,
-    /// What it speaks.
+    /// The protocol versions that the peer supports.
     pub versions: RangeInclusive<u32>,
 }
 
 impl PeerHello {
-    /// Reads the Hello of whoever has dialled this node, over a connection with these extensions.
+    /// Parses the `Hello` of an inbound connection and checks it against the certificate in `extensions`.
     ///
     /// # Errors
-    /// A field is absent or malformed, or the connection's certificate is another node's.
+    /// A field is absent or malformed, or the certificate belongs to another node.
     pub fn received(hello: &v1::Hello, extensions: &Extensions) -> Result<Self, ApiError> {
         ConnectedNode::check(extensions, NodeId(hello.node))?;
         Self::read(hello)
     }
 
-    /// Reads a Hello.
+    /// Parses a `Hello`.
     ///
     /// # Errors
     /// A field is absent or malformed.
@@ -76,7 +71,7 @@ impl PeerHello {
         Ok(Self { identity, versions: hello.min_version..=hello.max_version })
     }
 
-    /// The checks that need no catalog: one cluster, and a version that both speak.
+    /// Runs the checks that need no catalog: same cluster and a common protocol version.
     ///
     /// # Errors
     /// PEER_REFUSED or VERSION_UNSUPPORTED.
@@ -106,11 +101,11 @@ impl PeerHello {
 }
 
 impl PeerHello {
-    /// What nodes of one region ask of each other besides: that both serve one incarnation. A survivor that does not know yet that
-    /// its region is restored would lead what is over, and take for a copy what it is to write.
+    /// Checks that the peer is in this region and serves the same incarnation. A surviving node that has not yet learnt
+    /// of a restore would lead obsolete shards and treat writable ones as mirrors.
     ///
     /// # Errors
-    /// PEER_REFUSED. It passes once both have learnt of the restore.
+    /// PEER_REFUSED, until both nodes have applied the restore.
     pub fn check_neighbour(&self, me: &NodeIdentity) -> Result<(), ApiError> {
         let NodeIdentity { node, region, incarnation, .. } = &self.identity;
         let what = if *region != me.region {
@@ -128,5 +123,5 @@ impl PeerHello {
     }
 }
 
-/// What the catalog knows against a peer: an unknown node, another disk, another region.
+/// Validates a peer against the catalog. Rejects an unknown node, a different disk or a different region.
 pub type Vetting = Arc<dyn Fn(&PeerHello) -> Result<(), ApiError> + Send + Sync>;

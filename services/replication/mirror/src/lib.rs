@@ -1,9 +1,14 @@
-//! Mirroring between regions: streams of a shard's committed frames, pushed within credit (docs/internals/mirroring.md).
+//! Mirrors shards between regions by pushing committed frames under credit-based flow control
+//! (docs/internals/mirroring.md).
 //!
-//! Sans-IO cores. [`Feed`] is the source's end of a link: it answers where a shard may be read from, and which frames
-//! to push. [`LinkCore`] is the copy's end of a connection: it asks, checks, hands frames to the shard copies, gives
-//! credit, notices one that makes no progress. [`Connections`] are the connections of a link: it decides which carries what. Their shells ([`PeerServer`], [`Links`]) speak gRPC. Neither touches the volume: frames
-//! are appended through the shard and read through its reader.
+//! The logic lives in sans-IO cores:
+//! - [`Feed`] is the source's end of a link. It validates fetches and picks the frames to push.
+//! - [`LinkCore`] is the mirror's end of one connection. It fetches and validates frames, hands them to the shards,
+//!   grants credit and detects stalls.
+//! - [`Connections`] assigns a link's shards to its connections.
+//!
+//! [`PeerServer`] and [`Links`] drive the cores over gRPC. Neither touches the volume: frames are appended through the
+//! shard and read through its reader.
 
 mod connections;
 mod contacts;

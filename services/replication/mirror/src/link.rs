@@ -1,7 +1,7 @@
-//! The copy's end of a link, sans-IO: what to ask for, what to append, when to give credit, when to give up.
+//! The mirror's end of a link (sans-IO): fetches and appends frames, grants credit and detects stalls.
 //!
-//! It never appends what it cannot place: frames go to the shard's replica, which takes frame n+1 after frame n or
-//! faults. A fault stops that shard alone, for good: the others go on.
+//! Frames go to the shard's replica, which either appends frame n+1 after frame n or faults. A fault permanently stops
+//! only that shard.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,130 +17,126 @@ use crate::frames::is_run;
 use crate::protocol::{RefusedReason, SourceMark};
 use crate::status::{FaultReason, LinkState, LinkStatus, ShardFault};
 
-/// How a link is set up.
+/// Settings of a link.
 #[derive(Clone, Copy, Debug)]
 pub struct LinkConfig {
-    /// The most bytes that may be on their way or waiting to be stored.
+    /// Maximum bytes in flight or waiting to be stored.
     pub credit_bytes: u64,
-    /// After how long without progress a link that has something to read is connected anew, in milliseconds.
+    /// A link with frames to read reconnects after this long without progress.
     pub stall_ms: u64,
-    /// How long to wait before a shard is asked for again at a source that is behind, in milliseconds.
+    /// Delay before a shard is fetched again from a source that is behind.
     pub retry_ms: u64,
     /// This region's incarnation, for durable marks.
     pub hosting_incarnation: u32,
 }
 
-/// How the copy of a shard is, in this region.
+/// The state of a mirrored shard in this region.
 #[derive(Clone, Debug)]
 pub struct CopyState {
-    /// Its last appended frame.
+    /// The last appended frame.
     pub appended: Seq,
-    /// The chain through that.
+    /// The chain hash at `appended`.
     pub chain: Chain,
-    /// Its last frame that is applied, and on stable storage at a majority of this region's replicas of the shard; zero while not all
-    /// that is applied is.
+    /// The last frame that is applied and on stable storage at a majority of this region's replicas. Zero while some
+    /// applied frames are not yet stored that way.
     pub durable: Seq,
-    /// Its last applied frame.
+    /// The last applied frame.
     pub applied: Seq,
-    /// Sums up to there.
+    /// Totals up to `applied`.
     pub totals: Totals,
-    /// The hlc of that frame.
+    /// The HLC of the last applied frame.
     pub hlc: Hlc,
-    /// The copy's leadership here; none: it takes no frames.
+    /// The epoch in which this node leads the mirror. If `None`, the mirror accepts no frames here.
     pub leads: Option<LeaderEpoch>,
-    /// Another node of this region leads the copy, and mirrors the shard.
+    /// Whether another node of this region leads the mirror and fetches the shard.
     pub follows: bool,
-    /// Its origin writes no more, under this incarnation: no source owes more than it has, and each region asks every other.
+    /// Whether the origin has stopped writing under this incarnation. No source then owes more than it has, and each
+    /// region fetches from every other.
     pub is_past: bool,
-    /// Why it takes no frames any more.
+    /// The reason why the mirror no longer accepts frames.
     pub fault: Option<ShardFault>,
 }
 
-/// What happens to a link.
+/// An input to [`LinkCore::step`].
 #[derive(Clone, Debug)]
 pub enum LinkInput {
     /// The peer's Hello was accepted.
     Connected,
-    /// The connection is gone.
+    /// The connection was lost.
     Disconnected,
-    /// A shard copy is ready, has stored more, or has faulted.
+    /// A mirrored shard is ready, has stored more frames, or has faulted.
     Copy(ShardId, CopyState),
-    /// Frames came, CRCs checked.
+    /// Frames arrived and passed their CRC checks.
     Frames {
-        /// Of which shard.
         shard: ShardId,
-        /// Which.
         frames: Vec<Frame>,
     },
-    /// The source tells how far it is.
+    /// The source reports its position in a shard.
     Mark(ShardId, SourceMark),
-    /// The source does not push a shard.
+    /// The source rejected the fetch of a shard.
     Refused {
-        /// Which.
         shard: ShardId,
-        /// Why.
         reason: RefusedReason,
-        /// The source's last.
+        /// The last seq that the source has.
         last: Seq,
-        /// For people.
+        /// Human-readable explanation.
         message: String,
     },
-    /// The connection shall have so much credit from now on.
+    /// Sets the connection's share of the link's credit, in bytes.
     Allot(u64),
-    /// The source gives back credit that it was asked for.
+    /// The source returned this much credit in reply to a withdrawal.
     Withdrawn(u64),
-    /// The echo of a ping came, so long after that was sent.
+    /// A ping was answered after this round-trip time.
     Pong(Duration),
-    /// Time has passed. Some ten a second.
+    /// Timer tick, about ten times per second.
     Tick,
 }
 
-/// What a link wants done.
+/// An action that a [`LinkCore`] asks its driver to perform.
 #[derive(Clone, Debug)]
 pub enum LinkEffect {
-    /// Ask for a shard.
+    /// Request a shard from the source.
     Fetch {
-        /// Which.
         shard: ShardId,
-        /// From where.
+        /// The first requested seq.
         from: Seq,
-        /// The chain before that.
+        /// The chain hash of the frame before `from`.
         chain_before: Chain,
     },
-    /// Let the source send more.
+    /// Grant the source this many more bytes.
     Credit(u64),
-    /// Ask back what the source has not used of its credit, at most so much.
+    /// Ask the source to return up to this much unused credit.
     Withdraw(u64),
-    /// Ask for no more of a shard.
+    /// Cancel the fetch of a shard.
     Stop(ShardId),
-    /// Hand frames to this leadership of the shard copy, for which they were asked.
+    /// Append frames to the mirror, under the leader epoch in which they were fetched.
     Append(ShardId, LeaderEpoch, Vec<Frame>),
     /// Tell the source what is durable here.
     Durable(ShardId, DurableMark),
-    /// Ask for an echo, and measure how long it takes.
+    /// Send a ping to measure the round-trip time.
     Ping,
-    /// Give the connection up and connect anew: no progress.
+    /// Drop the connection and reconnect, because it makes no progress.
     Reconnect,
 }
 
 #[derive(Debug)]
 enum Fetching {
-    /// Not asked for, until then.
+    /// Not to be fetched before this time.
     Paused(Timestamp),
-    /// Asked for.
+    /// A fetch has been sent.
     Asked {
         /// The next frame expected.
         next: Seq,
-        /// Since when the source owes a word on whether the copies agree.
+        /// When the fetch was sent, until the source confirms that the chains match.
         unanswered: Option<Timestamp>,
     },
-    /// Faulted: never again until an operator has looked.
+    /// Not fetched again until an operator intervenes.
     Faulted,
-    /// It goes to another connection, once what is in hand is stored.
+    /// Moving to another connection once the buffered frames are stored.
     Parting,
 }
 
-/// A shard that goes from one connection to another.
+/// A shard's state while it moves between connections.
 #[derive(Debug)]
 pub(crate) struct DetachedShard {
     mirrored: Mirrored,
@@ -150,11 +146,11 @@ pub(crate) struct DetachedShard {
 /// What a shard waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Waits {
-    /// Nothing is known to be missing, or this node does not mirror it.
+    /// No frames are known to be missing, or this node does not mirror the shard.
     ForNothing,
-    /// For frames of a source that has agreed to send them.
+    /// Waiting for frames from a source that has accepted the fetch.
     Fed,
-    /// For a source: something is missing, or it is not known whether anything is, and nobody sends it.
+    /// Frames are or may be missing, and no source is sending them.
     Unfed,
 }
 
@@ -163,56 +159,57 @@ struct Mirrored {
     copy: CopyState,
     fetching: Fetching,
     mark: Option<SourceMark>,
-    /// Whether the source has said on this connection how far it is: until then what is missing is not known.
+    /// Whether the source has reported its position on this connection. Until then the lag is unknown.
     heard: bool,
-    /// Since when the source has nothing to say of this shard, though it is asked again and again.
+    /// Since when the source has rejected every fetch of this shard.
     refused_since: Option<Timestamp>,
-    /// When the source last agreed on where this copy ends: only from then on does it owe frames.
+    /// When the source last accepted a fetch. It owes frames only from then on.
     agreed_at: Timestamp,
-    /// The hlc of the source's mark when this copy was first seen behind.
+    /// The HLC of the source's mark when this mirror was first observed to lag.
     behind_since: Option<Hlc>,
     /// When the source's log was seen to grow.
     ages: FrameAges,
-    /// Frames handed over and not yet durable: their credit is given back when they are.
+    /// Last seq and size of each batch that is handed to the shard but not yet durable. Its credit is released once it
+    /// is.
     in_hand: VecDeque<(Seq, u64)>,
-    /// What the source was told last on this connection, and when.
+    /// The durable seq last reported on this connection, and when.
     told: Option<(Seq, Timestamp)>,
 }
 
 impl Mirrored {
-    /// Whether the source has said how far it is, or another node mirrors this shard.
+    /// Whether the source has reported its position, or another node mirrors this shard.
     fn is_told(&self) -> bool {
         self.heard || self.copy.follows
     }
 
-    /// Whether the source has told of more than is durable here.
+    /// Whether the source has reported frames that are not durable here.
     fn is_behind(&self) -> bool {
         self.mark.is_some_and(|mark| mark.seq > self.copy.durable)
     }
 
-    /// Whether nothing is missing but what the source has told of: it goes on telling, and speaks for the origin.
+    /// Whether the source's mark gives the full lag: the source is still reporting and is level with the origin.
     fn is_known(&self) -> bool {
         let goes_on = matches!(self.fetching, Fetching::Asked { unanswered: None, .. });
-        // Nobody speaks for an origin that writes no more.
+        // No source can vouch for an origin that has stopped writing.
         let is_all = self.mark.is_some_and(|mark| mark.is_all);
         self.copy.follows || (self.heard && (self.copy.is_past || (goes_on && is_all)))
     }
 
-    /// How many events and bytes the source has told of that are missing here.
+    /// Returns the events and bytes that the source has reported and that are missing here.
     fn lacks(&self) -> Totals {
         let (told, has) = (self.mark.unwrap_or_default().totals, self.copy.totals);
         Totals { events: told.events.saturating_sub(has.events), bytes: told.bytes.saturating_sub(has.bytes) }
     }
 
-    /// How long ago the oldest of them was written; none: that is not known. It came after what the copy has, and no later than the
-    /// mark that first told of it.
+    /// Returns the age of the oldest missing frame, if known. It was written after the mirror's last frame and no later
+    /// than the mark that first reported it.
     fn age(&self, now: Timestamp) -> Option<Duration> {
         let told = self.behind_since.or(self.mark.map(|mark| mark.hlc)).unwrap_or_default();
         self.ages.age(self.copy.applied.next(), told.max(self.copy.hlc).time(), now)
     }
 }
 
-/// The copy's end of one link. See the module.
+/// The mirror's end of one connection of a link.
 #[derive(Debug)]
 pub struct LinkCore {
     config: LinkConfig,
@@ -221,30 +218,32 @@ pub struct LinkCore {
     credit: Credit,
     faults: BTreeMap<ShardId, ShardFault>,
     last_progress: Timestamp,
-    /// When the peer last said anything. It answers pings and repeats its marks, so silence is a broken link too.
+    /// When the peer last sent anything. It answers pings and repeats its marks, so silence means a broken link.
     last_heard: Timestamp,
     last_ping: Timestamp,
-    /// The latest time seen: the clock may jump back.
+    /// The latest time observed, to detect the clock jumping back.
     latest: Timestamp,
     stalled: bool,
-    /// Reconnects for want of progress, one soon after the other. Frames of one shard do not end the row: on a slow link
-    /// they come first on every new connection, and what stalled is another shard's message behind them.
+    /// Number of stall reconnects in quick succession. Frames of one shard do not reset it: on a slow link they arrive
+    /// first on each new connection, while another shard's message is stuck behind them.
     stalls_in_a_row: u32,
-    /// When the link was last connected, or given up.
+    /// When the link last connected, stalled or had its stall count reset.
     quiet_since: Timestamp,
     status: LinkStatus,
 }
 
 const PING_EVERY_MS: u64 = 1000;
-/// A source that has said nothing for so long may have more than it told: it answers pings, and repeats its marks as often.
+/// After this long without a message the source's marks count as stale, since it answers pings and repeats its marks at
+/// the ping interval.
 const SILENT_MS: u64 = 3 * PING_EVERY_MS;
-/// How often a source is told how far a shard is durable here, at most: what is left goes with the next tick.
+/// Minimum interval between durable reports for a shard. A suppressed report is sent on the next tick.
 const DURABLE_EVERY_MS: u64 = 10;
-/// Patience doubles this often: a link too slow for one message within `stall_ms` must get it across one day.
+/// How often the stall timeout may double, so that a link too slow for one message per `stall_ms` eventually delivers
+/// it.
 const DOUBLINGS: u32 = 4;
 
 impl LinkCore {
-    /// A link that is not connected.
+    /// Creates a disconnected link.
     pub fn new(config: LinkConfig) -> Self {
         Self {
             config,
@@ -263,7 +262,7 @@ impl LinkCore {
         }
     }
 
-    /// Takes one input and appends what is to be done to `out`.
+    /// Handles one input and appends the resulting effects to `out`.
     pub fn step(&mut self, input: LinkInput, now: Timestamp, out: &mut Vec<LinkEffect>) {
         self.notice_a_jump_back(now);
         let is_ours = matches!(
@@ -295,7 +294,8 @@ impl LinkCore {
         }
     }
 
-    /// Deadlines of a clock that has jumped back would hold for as long as the jump (fault 13): they are due now.
+    /// Clamps all timers to `now` after the clock has jumped back. They would otherwise be delayed by the length of the
+    /// jump.
     fn notice_a_jump_back(&mut self, now: Timestamp) {
         if now < self.latest {
             self.last_progress = self.last_progress.min(now);
@@ -323,7 +323,7 @@ impl LinkCore {
         self.credit.anew(self.in_hand());
         self.settle_credit(1, now, out);
         for (&shard, mirrored) in &mut self.shards {
-            // The source keeps marks in memory alone: a quiet shard would never be told of again.
+            // The source does not persist marks, so an idle shard must be reported again.
             mirrored.told = None;
             mirrored.heard = false;
             mirrored.refused_since = None;
@@ -339,7 +339,7 @@ impl LinkCore {
         self.close(now);
     }
 
-    /// The connection is given up for want of use, which is no loss of it.
+    /// Marks the connection as closed on purpose, which does not count as a reconnect.
     pub(crate) fn close(&mut self, now: Timestamp) {
         self.connected = false;
         self.credit.anew(self.in_hand());
@@ -350,15 +350,15 @@ impl LinkCore {
         }
     }
 
-    /// What came and is not stored yet.
+    /// Returns the bytes received but not yet durable.
     fn in_hand(&self) -> u64 {
         self.shards.values().flat_map(|shard| shard.in_hand.iter().map(|&(_, bytes)| bytes)).sum()
     }
 
-    /// Asks from where the copy ends: what was sent and not appended is sent again.
+    /// Fetches from the mirror's end, so frames that were sent but not appended are sent again.
     fn ask(shard: ShardId, mirrored: &mut Mirrored, now: Timestamp, out: &mut Vec<LinkEffect>) {
         if mirrored.copy.leads.is_none() || !mirrored.in_hand.is_empty() {
-            // Its end is not known yet: frames are on their way to it.
+            // The mirror's end is not known while frames are still being appended.
             mirrored.fetching = Fetching::Paused(now);
             return;
         }
@@ -395,12 +395,12 @@ impl LinkCore {
         let another_leadership = copy.leads != mirrored.copy.leads;
         mirrored.copy = copy;
         if another_leadership && !faulted {
-            // What was handed to the leadership before was perhaps not appended, and no longer fills memory for this link.
-            // The next one asks from where the log ends then, and the origin hears under which one it is durable.
+            // Frames handed to the previous leadership may not have been appended, and no longer count against this
+            // link. The new leadership fetches from the log's end and reports durability under its own epoch.
             self.credit.freed(mirrored.in_hand.drain(..).map(|(_, bytes)| bytes).sum());
             mirrored.told = None;
             if mirrored.copy.leads.is_none() {
-                // Another node mirrors this shard now: what this one last heard of it grows old.
+                // Another node mirrors this shard now, so the mark stored here would go stale.
                 mirrored.mark = None;
                 mirrored.behind_since = None;
                 mirrored.heard = false;
@@ -420,7 +420,7 @@ impl LinkCore {
                 out.push(LinkEffect::Stop(shard));
             }
             mirrored.fetching = Fetching::Faulted;
-            // What it did not take no longer fills memory.
+            // The rejected frames no longer occupy memory.
             self.credit.freed(mirrored.in_hand.drain(..).map(|(_, bytes)| bytes).sum());
         }
         while let Some(&(seq, bytes)) = mirrored.in_hand.front()
@@ -454,7 +454,7 @@ impl LinkCore {
         let copy = &mirrored.copy;
         let is_news = match mirrored.told {
             Some((told, _)) => copy.durable > told,
-            // One that holds nothing says so too: until it has, the origin does not know what it alone holds.
+            // An empty mirror reports too. Until it does, the origin cannot tell which frames only it holds.
             None => copy.durable > Seq::ZERO || copy.appended == Seq::ZERO,
         };
         if is_news && let Some(epoch) = copy.leads {
@@ -464,7 +464,7 @@ impl LinkCore {
         }
     }
 
-    /// Gives back what is owed, if it is anything and at least so much; asks for what the connection is to have no more.
+    /// Grants the owed credit if it is at least `min_bytes`, and withdraws any excess over the target.
     fn settle_credit(&mut self, at_least: u64, now: Timestamp, out: &mut Vec<LinkEffect>) {
         if !self.connected {
             return;
@@ -477,17 +477,17 @@ impl LinkCore {
         }
     }
 
-    /// Of the link's credit, what this connection has.
+    /// This connection's current share of the link's credit.
     pub(crate) fn allotted(&self) -> u64 {
         self.credit.allotted()
     }
 
-    /// What it is to have.
+    /// The share of the link's credit that this connection should have.
     pub(crate) fn wanted(&self) -> u64 {
         self.credit.wanted()
     }
 
-    /// Asks for no more of a shard, which goes to another connection.
+    /// Stops fetching a shard that is moving to another connection.
     pub(crate) fn part(&mut self, shard: ShardId, out: &mut Vec<LinkEffect>) {
         let Some(mirrored) = self.shards.get_mut(&shard) else { return };
         if self.connected && matches!(mirrored.fetching, Fetching::Asked { .. }) {
@@ -499,14 +499,15 @@ impl LinkCore {
         }
     }
 
-    /// Lets a shard go, unless something of it is in hand: until that is stored its end is not known, and it counts here.
+    /// Removes a shard, unless it has buffered frames. Until those are stored its end is unknown and they count against
+    /// this connection.
     pub(crate) fn take_out(&mut self, shard: ShardId) -> Option<DetachedShard> {
         let mirrored = self.shards.get(&shard).filter(|mirrored| mirrored.in_hand.is_empty()).is_some();
         let mirrored = mirrored.then(|| self.shards.remove(&shard)).flatten()?;
         Some(DetachedShard { mirrored, fault: self.faults.remove(&shard) })
     }
 
-    /// Takes a shard over from another connection, and asks for it from then on.
+    /// Takes over a shard from another connection and fetches it no earlier than `fetch_at`.
     pub(crate) fn take_in(
         &mut self,
         shard: ShardId,
@@ -520,7 +521,7 @@ impl LinkCore {
             self.faults.insert(shard, fault);
         }
         mirrored.heard = false;
-        // This source has not been told.
+        // The new source has received no durable report yet.
         mirrored.told = None;
         mirrored.agreed_at = now;
         if !matches!(mirrored.fetching, Fetching::Faulted) {
@@ -535,7 +536,7 @@ impl LinkCore {
         self.shards.insert(shard, mirrored);
     }
 
-    /// Asks for a shard that was refused no sooner than then, and holds that against no node.
+    /// Delays the next fetch of a rejected shard until `fetch_at`, without counting the rejection against the node.
     pub(crate) fn ask_later(&mut self, shard: ShardId, from: Timestamp) {
         if let Some(mirrored) = self.shards.get_mut(&shard)
             && !matches!(mirrored.fetching, Fetching::Faulted | Fetching::Parting)
@@ -545,17 +546,17 @@ impl LinkCore {
         }
     }
 
-    /// How far a shard that is carried here is stored.
+    /// Returns a shard's durable seq, or `None` if the shard is not on this connection.
     pub(crate) fn durable_of(&self, shard: ShardId) -> Option<Seq> {
         self.shards.get(&shard).map(|mirrored| mirrored.copy.durable)
     }
 
-    /// Whether it is connected, its source has told how far it is with each shard, and that is stored here.
+    /// Whether the connection is up and every shard is durable up to the position that the source reported.
     pub(crate) fn is_level(&self) -> bool {
         self.connected && self.shards.values().all(|shard| shard.is_told() && !shard.is_behind())
     }
 
-    /// What each shard waits for; whether the source of the link is in reach at all is the caller's to know.
+    /// Returns each shard's wait state. `is_reachable` tells whether the link's source can be reached at all.
     pub(crate) fn waits(&self, in_reach: bool) -> impl Iterator<Item = (ShardId, Waits)> {
         self.shards.iter().map(move |(&shard, mirrored)| {
             let is_fed =
@@ -580,7 +581,7 @@ impl LinkCore {
             return;
         };
         if let Fetching::Asked { next, .. } = mirrored.fetching {
-            // What an earlier question brought was on its way when it was asked again.
+            // Frames from an earlier fetch may have been in flight when the new one was sent.
             let known = frames.iter().take_while(|frame| frame.header.last_seq() < next).count();
             self.credit.freed(bytes_of(&frames[..known]));
             frames.drain(..known);
@@ -590,7 +591,7 @@ impl LinkCore {
             return self.settle_credit(self.credit.wanted() / 8, now, out);
         };
         match (&mut mirrored.fetching, mirrored.copy.leads) {
-            // A peer's word: what is not a run of this shard's frames is not used, and asked for anew once it is missed.
+            // The peer is not trusted: non-contiguous frames are discarded, and fetched again once they are missed.
             (Fetching::Asked { next, unanswered }, Some(epoch)) if is_run(&frames, shard, *next) => {
                 *next = last.next();
                 *unanswered = None;
@@ -604,7 +605,7 @@ impl LinkCore {
                 self.last_progress = now;
                 out.push(LinkEffect::Append(shard, epoch, frames));
             }
-            // Sent before the source heard of the newer fetch, or to a copy that takes nothing: not used.
+            // Discard frames that predate the newer fetch, or whose mirror accepts none.
             _ => self.credit.freed(bytes),
         }
         self.settle_credit(self.credit.wanted() / 8, now, out);
@@ -622,7 +623,7 @@ impl LinkCore {
         if mark.seq <= mirrored.copy.appended
             && self.faults.get(&shard).is_some_and(|fault| fault.reason == FaultReason::Damaged)
         {
-            // The chain agrees and nothing is left to read: what was damaged there has been repaired.
+            // The chain matches and nothing is left to read, so the source has been repaired.
             self.faults.remove(&shard);
         }
         let idle = mirrored.mark.is_none_or(|known| known.seq <= mirrored.copy.durable);
@@ -642,12 +643,12 @@ impl LinkCore {
     fn refused(&mut self, shard: ShardId, reason: RefusedReason, last: Seq, message: String, now: Timestamp) {
         let Some(mirrored) = self.shards.get_mut(&shard) else { return };
         if matches!(mirrored.fetching, Fetching::Faulted | Fetching::Parting) {
-            // Sent before the source heard of it. Asking again would hand frames to a copy that takes none.
+            // The rejection predates the stop. Fetching again would hand frames to a mirror that accepts none.
             return;
         }
         match reason.fault() {
             None if mirrored.copy.is_past && reason == RefusedReason::Behind => {
-                // It may hold less for ever, and nobody is to blame.
+                // The source may legitimately stay behind forever.
                 mirrored.heard = true;
                 mirrored.refused_since = None;
                 mirrored.fetching = Fetching::Paused(Timestamp(now.0 + self.config.stall_ms));
@@ -660,7 +661,7 @@ impl LinkCore {
                 tracing::error!(%shard, reason = reason.name(), %last, message, "the link is faulted for this shard: mirroring has stopped");
                 let seq = mirrored.copy.appended;
                 self.faults.insert(shard, ShardFault { shard, seq, reason, message });
-                // A damaged source is repaired, and can be asked again; two histories stay two.
+                // A damaged source gets repaired and can be retried, but diverged histories never converge.
                 mirrored.fetching = if reason == FaultReason::Damaged {
                     Fetching::Paused(Timestamp(now.0 + self.config.stall_ms))
                 } else {
@@ -684,9 +685,9 @@ impl LinkCore {
                 Self::ask(shard, mirrored, now, out);
             }
         }
-        // Credit too small for a message on its own must not keep the last bytes of a backlog away.
+        // Flush even small amounts of credit, or the last bytes of a backlog would be held up.
         self.settle_credit(1, now, out);
-        // Since when the source owes frames that do not come: one that has just agreed, or is not asked, owes none yet.
+        // Find the longest wait for frames. A source owes frames only after it has accepted the fetch.
         let owed_since = self
             .shards
             .values()
@@ -703,7 +704,7 @@ impl LinkCore {
             });
         let no_progress = owed_since.is_some_and(is_late);
         let silent = now.0 >= self.last_heard.0 + patience;
-        // Another node of the source's region may have what this one has not, or no more.
+        // Another node of the source's region may hold a shard that this one lacks.
         let refused = self.shards.values().any(|mirrored| {
             mirrored.copy.leads.is_some()
                 && mirrored.refused_since.is_some_and(|since| now.0 >= since.0 + patience)
@@ -728,7 +729,7 @@ impl LinkCore {
         }
     }
 
-    /// What the link shows.
+    /// Returns the state, lag and faults of this connection.
     pub fn status(&self, now: Timestamp) -> LinkStatus {
         let mut status = self.status.clone();
         status.oldest = Some(Duration::ZERO);

@@ -1,4 +1,4 @@
-//! The link's laws, each in a few steps.
+//! Unit tests of `LinkCore`.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ const CONFIG: LinkConfig =
     LinkConfig { credit_bytes: 8_000, stall_ms: 10_000, retry_ms: 1_000, hosting_incarnation: 3 };
 const EPOCH: LeaderEpoch = LeaderEpoch(2);
 
-/// A link, and what it has said of credit.
+/// A link with a simulated clock and a record of the credit it has granted.
 struct Rig {
     link: LinkCore,
     now: u64,
-    /// On the connection that stands: what it has given.
+    /// Credit granted on the current connection, in bytes.
     given: u64,
 }
 
@@ -22,7 +22,7 @@ impl Rig {
         Self { link: LinkCore::new(CONFIG), now: 1_000_000, given: 0 }
     }
 
-    /// Connected, with a copy of each log that holds its first frames.
+    /// Creates a connected link. Each entry of `mirrors` is a log and the number of its frames already stored.
     fn connected(copies: &[(&[Frame], u64)]) -> Self {
         let mut rig = Self::new();
         for (log, held) in copies {
@@ -43,7 +43,7 @@ impl Rig {
         out
     }
 
-    /// The copy of a log shows that it holds so many frames, so many of them durable.
+    /// Reports that the mirror of `log` has `appended` frames, of which `durable` are durable.
     fn copy(&mut self, log: &[Frame], appended: u64, durable: u64) -> Vec<LinkEffect> {
         self.step(LinkInput::Copy(log[0].header.shard_id(), state(log, appended, durable)))
     }
@@ -56,7 +56,7 @@ impl Rig {
         self.step(LinkInput::Refused { shard, reason, last: Seq(1), message: "told so".into() })
     }
 
-    /// Time passes, with ticks and, from a peer that lives, pongs.
+    /// Advances the clock in ticks, and answers pings if `peer_responds`.
     fn pass(&mut self, millis: u64, peer_lives: bool) -> Vec<LinkEffect> {
         let mut out = Vec::new();
         let until = self.now + millis;
@@ -161,7 +161,7 @@ fn frames_are_handed_on_in_order_and_only_once() {
     let strange = LinkInput::Frames { shard: shard(0), frames: log(shard(7), 1, 7, 10)[6..].to_vec() };
     assert!(appended(&rig.step(strange)).is_empty(), "another shard's");
     assert!(appended(&rig.frames(&log(shard(5), 1, 1, 10))).is_empty(), "of a shard that nobody asked for");
-    // All of it is given back: what was not used at once, the rest as it becomes durable.
+    // All credit is refunded: immediately for discarded frames, and on becoming durable for the rest.
     rig.copy(&a, 6, 6);
     rig.pass(100, true);
     let unused = bytes(&a[2..4]) + bytes(&a[3..4]) + bytes(&a[6..7]) + bytes(&holed) + 2 * bytes(&a[..1]);
@@ -197,7 +197,7 @@ fn two_histories_fault_their_shard_alone_and_for_good() {
         assert_eq!((status.faults[0].shard, status.faults[0].reason.name()), (shard(0), name));
         assert!(appended(&rig.frames(&a[5..7])).is_empty(), "nothing is appended");
         assert_eq!(appended(&rig.frames(&b[5..7])), b[5..7], "others go on");
-        // Not by a copy that shows itself, nor by time, nor by a word that was on its way, nor by a new connection.
+        // Nothing clears the fault: not a state report, time, a late message or a new connection.
         assert!(fetches(&rig.copy(&a, 5, 5)).is_empty());
         rig.refused(shard(0), RefusedReason::Behind);
         rig.refused(shard(0), RefusedReason::Damaged);
@@ -381,7 +381,7 @@ fn something_to_read_and_no_progress_is_a_stall() {
 fn a_peer_that_says_nothing_at_all_is_a_stall_too() {
     let a = log(shard(0), 1, 9, 10);
     let mut rig = Rig::connected(&[(&a, 5)]);
-    // It never even told its mark: nobody knows whether there is something to read.
+    // The peer never sent a mark, so it is unknown whether there is anything to read.
     assert_eq!(reconnects(&rig.pass(9_900, false)), 0);
     assert_eq!(reconnects(&rig.pass(100, false)), 1);
 }
@@ -391,7 +391,7 @@ fn a_source_that_never_says_whether_the_copies_agree_is_a_stall_too() {
     let (a, b) = (log(shard(0), 1, 9, 10), log(shard(1), 1, 200, 10));
     let mut rig = Rig::connected(&[(&a, 9), (&b, 0)]);
     rig.step(LinkInput::Mark(shard(1), mark(200)));
-    // The other shard makes progress all the time, and there may be nothing to read of this one.
+    // The other shard keeps making progress, and this one may have nothing to read.
     let mut reconnected = 0;
     for i in 0..99 {
         rig.frames(&b[i..i + 1]);
@@ -434,7 +434,7 @@ fn a_busy_shard_does_not_keep_a_large_message_of_another_from_crossing() {
     let mut had = 5;
     for connection in 0.. {
         assert!(connection < 4, "given up again and again");
-        // The busy shard has gathered something meanwhile, and comes first; then the wire is taken.
+        // The busy shard's new frames arrive first, and then the large message occupies the connection.
         rig.step(LinkInput::Mark(shard(0), mark(had as u64 + 2)));
         rig.step(LinkInput::Mark(shard(1), mark(9)));
         rig.frames(&busy[had..had + 1]);
@@ -506,7 +506,8 @@ fn the_backlog_is_what_the_source_has_and_the_copy_has_not() {
     rig.step(LinkInput::Mark(shard(1), mark(5)));
     let status = rig.status();
     assert_eq!((status.events, status.bytes), (80, 800));
-    // The oldest that is missing came after frame 10 and is told of by a mark of hlc 18: no older than that is known.
+    // The oldest missing frame follows frame 10 and was reported by a mark with HLC 18, which gives the only known
+    // age.
     assert_eq!(status.oldest, Some(Duration::from_millis(50_000 - 18)));
     rig.step(LinkInput::Mark(shard(0), mark(20)));
     assert_eq!(
@@ -540,7 +541,7 @@ fn another_leadership_asks_from_where_the_log_ends_then_and_holds_no_credit() {
     let a = log(shard(0), 1, 9, 10);
     let mut rig = Rig::connected(&[(&a, 0)]);
     rig.step(LinkInput::Frames { shard: shard(0), frames: a[..4].to_vec() });
-    // Another node is elected before they are durable; then this one again.
+    // Another node is elected before the frames are durable, and then this one again.
     let elsewhere = CopyState { leads: None, follows: true, ..state(&a, 4, 2) };
     let out = rig.step(LinkInput::Copy(shard(0), elsewhere));
     assert!(out.iter().any(|effect| matches!(effect, LinkEffect::Stop(_))));
@@ -556,7 +557,7 @@ fn another_leadership_asks_from_where_the_log_ends_then_and_holds_no_credit() {
     );
 }
 
-/// A past incarnation's shard is asked for everywhere, and most sources have no more of it than this region.
+/// A past incarnation's shard is fetched from every region, and most have no more of it than this one.
 #[test]
 fn a_source_that_holds_less_of_a_past_incarnation_is_no_reason_to_turn() {
     for is_past in [true, false] {
@@ -597,7 +598,7 @@ fn what_is_missing_is_known_only_while_somebody_speaks_for_the_origin() {
     assert_eq!(told(&rig), (true, 20));
     rig.copy(&a, 7, 7);
     assert_eq!(told(&rig), (true, 0));
-    // A relay that lacks some itself, or a node that has lost touch with the others.
+    // This mark comes from a lagging relay, or from a node cut off from its peers.
     rig.step(LinkInput::Mark(shard(0), SourceMark { is_all: false, ..mark(7) }));
     assert_eq!(told(&rig), (false, 0));
     rig.step(LinkInput::Mark(shard(0), mark(7)));
@@ -614,7 +615,7 @@ fn what_is_missing_is_known_only_while_somebody_speaks_for_the_origin() {
     assert_eq!(told(&rig), (false, 0), "it may have more by now");
     rig.step(LinkInput::Mark(shard(0), mark(9)));
     assert_eq!(told(&rig), (true, 20));
-    // Faulted, it asks no more, and hears of nothing.
+    // A faulted shard is no longer fetched and gets no more marks.
     rig.refused(shard(0), RefusedReason::ChainDiffers);
     assert_eq!(told(&rig), (false, 20));
 }
@@ -631,10 +632,10 @@ fn an_age_does_not_hang_on_the_origins_clock() {
         rig.pass(100, true);
         rig.step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(wrong << 16), ..mark(6) }));
         rig.pass(2_000, true);
-        let oldest = rig.status().oldest.expect("it was seen to come");
+        let oldest = rig.status().oldest.expect("the frame's arrival was observed");
         assert!((2_000..=2_100).contains(&oldest.as_millis()), "{oldest:?}");
     }
-    // What was there when the link came tells its own age, unless it cannot be.
+    // A frame that predates the link is aged by its own timestamp, unless that is impossible.
     for (written, age) in [(400_000, Some(602_000)), (5_000_000, None)] {
         let mut rig = Rig::connected(&[(&a, 5)]);
         rig.step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(written << 16), ..mark(6) }));

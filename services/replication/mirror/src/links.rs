@@ -1,4 +1,4 @@
-//! The links into this region, from outside: one a source region, each a task.
+//! Manages the inbound links of this region, with one task per source region.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::sources::{KnownNodes, Sources};
 use crate::status::{FaultReason, LinkStatus, ShardFault};
 use crate::task::{LinkParts, LinkTask};
 
-/// How often it is looked whether a shard's replica has come to this node, or left it.
+/// How often to check whether a shard's replica has moved to or from this node.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Whether a shard's replicas in this region are on other nodes alone.
+/// Returns whether all of this region's replicas of a shard are on other nodes.
 pub type Elsewhere = Arc<dyn Fn(ShardId) -> bool + Send + Sync>;
 
 /// The links into this region.
@@ -38,12 +38,12 @@ pub struct Links {
     links: Mutex<BTreeMap<RegionName, LinkHandle>>,
 }
 
-/// A link, from outside.
+/// A handle to a link's task. Dropping it stops the link.
 struct LinkHandle {
     status: watch::Receiver<LinkStatus>,
     events: mpsc::Sender<(ShardHandle, CopyState)>,
     task: JoinHandle<()>,
-    /// What tells how each copy is, and whether it is told as a past incarnation's.
+    /// For each shard, whether it belongs to a past incarnation, and the task that reports its state to the link.
     followers: BTreeMap<ShardId, (bool, JoinHandle<()>)>,
 }
 
@@ -57,8 +57,8 @@ impl Drop for LinkHandle {
 }
 
 impl Links {
-    /// No links yet. Nodes of a region are asked one at a time; those of other regions, which have its frames too, while it is
-    /// out of reach.
+    /// Creates an empty set of links. A link tries the nodes of its source region one at a time, and uses other regions
+    /// as relays while that region is unreachable.
     pub fn new(
         me: NodeIdentity,
         config: LinkConfig,
@@ -71,13 +71,14 @@ impl Links {
         Self { me, config, dialer, clock, vetting, nodes, elsewhere, dropped: None, links: Mutex::default() }
     }
 
-    /// Where a source has dropped frames before they came here, all others are asked for them, and `dropped` hears what nobody has.
+    /// Makes the links ask all other nodes for frames that a source has dropped. `handler` is told of frames that no
+    /// node has.
     #[must_use]
     pub fn asking_others(self, dropped: Arc<dyn DroppedFrames>) -> Self {
         Self { dropped: Some(dropped), ..self }
     }
 
-    /// A link to a region, if there is none yet. It carries nothing before [`Links::carry`].
+    /// Starts a link to `region` if there is none. It mirrors nothing until [`Links::add_shard`] is called.
     pub fn start(&self, region: &RegionName) {
         let mut links = self.links.lock();
         if links.contains_key(region) {
@@ -85,7 +86,7 @@ impl Links {
         }
         let (status, watcher) = watch::channel(LinkStatus::default());
         let (events, inbox) = mpsc::channel(1024);
-        // Not all of this region's nodes at the same one of that region.
+        // Spread this region's nodes over the source region's nodes.
         let first = self.me.node.0 as usize;
         let others = self.dropped.as_ref().map(|dropped| {
             Arc::new(Others {
@@ -114,8 +115,8 @@ impl Links {
             .insert(region.clone(), LinkHandle { status: watcher, events, task, followers: BTreeMap::new() });
     }
 
-    /// Mirrors a shard from a region, for ever; `is_past`: its origin writes no more under this incarnation. Again with the same is
-    /// nothing.
+    /// Starts mirroring a shard from `region`. `is_past` means that its origin no longer writes under this incarnation.
+    /// Idempotent.
     pub fn carry(&self, region: &RegionName, copy: &ShardHandle, is_past: bool) {
         let mut links = self.links.lock();
         let Some(link) = links.get_mut(region) else { return };
@@ -128,7 +129,7 @@ impl Links {
         }
     }
 
-    /// How each link is.
+    /// Returns the status of each link.
     pub fn statuses(&self) -> Vec<LinkStatus> {
         self.links
             .lock()
@@ -137,13 +138,13 @@ impl Links {
             .collect()
     }
 
-    /// The region that a shard comes from; none: no link carries it.
+    /// Returns the region that a shard is mirrored from, or `None` if no link has it.
     pub fn origin_of(&self, shard: ShardId) -> Option<RegionName> {
         let links = self.links.lock();
         links.iter().find(|(_, link)| link.followers.contains_key(&shard)).map(|(region, _)| region.clone())
     }
 
-    /// The regions whose events come directly, and as they are written.
+    /// Returns the regions whose events arrive directly and without a backlog.
     pub fn abreast(&self) -> BTreeSet<RegionName> {
         let links = self.links.lock();
         links
@@ -153,13 +154,13 @@ impl Links {
             .collect()
     }
 
-    /// Ends all links.
+    /// Stops all links.
     pub fn stop(&self) {
         self.links.lock().clear();
     }
 }
 
-/// Tells how a copy is, now and whenever it changes.
+/// Spawns a task that sends a mirror's state now and after every change.
 fn follow(
     copy: ShardHandle,
     is_past: bool,
@@ -171,7 +172,7 @@ fn follow(
         loop {
             let is_elsewhere = elsewhere(copy.id);
             let mut state = copy_state(copy.id, &watch.borrow_and_update().clone(), is_past);
-            // One that has no replica here follows nobody, and another node mirrors it all the same.
+            // A node without a replica follows no leader, but another node still mirrors the shard.
             state.follows |= is_elsewhere && state.leads.is_none();
             if events.send((copy.clone(), state)).await.is_err() {
                 return;
@@ -189,7 +190,8 @@ fn follow(
     })
 }
 
-/// What a link is told of a copy; `is_past`: its origin writes no more under this incarnation.
+/// Converts a shard's progress into a link's view of it. `is_past` means that its origin no longer writes under this
+/// incarnation.
 pub fn copy_state(shard: ShardId, progress: &Progress, is_past: bool) -> CopyState {
     let fault = progress.fault.as_ref().map(|fault| ShardFault {
         shard,
@@ -197,7 +199,7 @@ pub fn copy_state(shard: ShardId, progress: &Progress, is_past: bool) -> CopySta
         reason: FaultReason::ChainDiffers,
         message: fault.to_string(),
     });
-    // One that leads or follows takes what it lacks; one that holds nothing is perhaps no replica at all.
+    // A replica that leads or follows recovers by itself, and an empty one may not be a replica at all.
     let stands = progress.damaged && progress.follows.is_none() && progress.appended > Seq::ZERO;
     let damaged = stands.then(|| ShardFault {
         shard,
@@ -208,7 +210,7 @@ pub fn copy_state(shard: ShardId, progress: &Progress, is_past: bool) -> CopySta
     CopyState {
         appended: progress.appended,
         chain: progress.chain,
-        // What is applied is summed up, and no less.
+        // `totals` covers all applied frames, so no lower seq can be reported with it.
         durable: if progress.durable == progress.applied { progress.durable } else { Seq::ZERO },
         applied: progress.applied,
         totals: progress.totals,

@@ -1,42 +1,42 @@
-//! What the two ends of a link tell each other of a shard, besides its frames.
+//! The per-shard messages of a link other than frames: marks and rejections.
 
 use meridian_shard::Totals;
 use meridian_types::{Hlc, Seq};
 
 use crate::status::FaultReason;
 
-/// How far the source holds a shard, committed and applied.
+/// The source's committed and applied position in a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SourceMark {
     /// The last readable frame.
     pub seq: Seq,
-    /// Sums up to there.
+    /// Totals up to `seq`.
     pub totals: Totals,
-    /// Its hlc.
+    /// The HLC of frame `seq`.
     pub hlc: Hlc,
-    /// This node leads the shard in its origin and has committed in its epoch: nobody has more than it.
+    /// Whether the source leads the shard in its origin and has committed in its epoch, so that no node has more.
     pub is_origin_leader: bool,
-    /// The origin has no more either, but for what is on its way.
+    /// Whether the source has everything that the origin has, apart from frames in flight.
     pub is_all: bool,
 }
 
-/// Why a source does not push a shard.
+/// The reason why a source rejects the fetch of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusedReason {
-    /// The copies differ.
+    /// The mirror's log and the source's log have diverged.
     ChainDiffers,
-    /// The origin's leader has less than its copy.
+    /// The origin's leader has fewer frames than the mirror.
     OriginShorter,
-    /// The source is only behind.
+    /// The source lags behind the mirror.
     Behind,
     /// The source does not have the shard.
     UnknownShard,
-    /// The source's copy is damaged there.
+    /// The source's replica is damaged at the requested position.
     Damaged,
 }
 
 impl RefusedReason {
-    /// What is wrong with the shard's copies; none: nothing, and the source is asked again.
+    /// Returns the fault that this rejection implies, or `None` if the fetch is simply retried.
     pub(crate) const fn fault(self) -> Option<FaultReason> {
         match self {
             Self::ChainDiffers => Some(FaultReason::ChainDiffers),

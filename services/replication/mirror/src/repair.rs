@@ -1,9 +1,9 @@
-//! Repairs what is damaged here from whoever has it whole: a node of this region, else one of another.
+//! Repairs quarantined frames from an intact replica, preferring this region over others.
 //!
-//! In: what this node's shards have quarantined. Out: the same frames, stored again, but for those that a second look finds
-//! whole. The way is that of a mirror's link, so any node that holds the shard can be asked, also one that has left its set,
-//! and gives out only what is applied there. What comes is held against the
-//! chains on both sides ([`meridian_shard::Proof`]); what does not fit is not stored, and another node is asked.
+//! Frames that turn out to be intact on a second read are not fetched. Repairs use the link protocol, so any node that
+//! holds the shard can serve its applied frames, even after leaving the replica set. Received frames are verified
+//! against the chain hashes on both sides ([`meridian_shard::Proof`]); on a mismatch nothing is stored and the next
+//! node is tried.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -21,33 +21,33 @@ use crate::session::{Dialer, Session, open};
 use crate::sources::Source;
 use crate::split_frames;
 
-/// What may be on its way at a time; one frame may be larger.
+/// Credit granted to the source. A single frame may exceed it.
 const CREDIT_BYTES: u64 = 1024 * 1024;
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// A source that says nothing for so long is given up.
+/// A source that sends nothing for this long is abandoned.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// How long to wait where nobody could help, at first and at most.
+/// Bounds of the backoff after a pass in which no node could help.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// Whom to ask for a shard's frames, in this order.
+/// Returns the nodes to fetch a shard's frames from, in order of preference.
 pub type RepairSources = Arc<dyn Fn(ShardId) -> Vec<Source> + Send + Sync>;
 
-/// See the module.
+/// The background task that repairs this node's quarantined frames.
 pub struct Repairs {
     host: Arc<ShardHost>,
     me: NodeIdentity,
     dialer: Arc<dyn Dialer>,
     vetting: Vetting,
     sources: RepairSources,
-    /// Kept for the next frames of a round of repairs.
+    /// Open sessions, reused during one repair pass.
     sessions: HashMap<NodeId, Session>,
-    /// Not reached in this round.
+    /// Nodes that could not be reached in this pass.
     out_of_reach: HashSet<NodeId>,
 }
 
 impl Repairs {
-    /// Repairs nothing before it runs.
+    /// Creates a repairer, which is idle until [`Self::run`] is called.
     pub fn new(
         host: Arc<ShardHost>,
         me: NodeIdentity,
@@ -58,7 +58,7 @@ impl Repairs {
         Self { host, me, dialer, vetting, sources, sessions: HashMap::new(), out_of_reach: HashSet::new() }
     }
 
-    /// For ever.
+    /// Repairs frames as they are quarantined. Never returns.
     pub async fn run(mut self) {
         let quarantine = self.host.reader().quarantine().clone();
         let mut wait = RETRY_MIN;
@@ -99,7 +99,7 @@ impl Repairs {
         }
     }
 
-    /// Repairs the range that this frame is in, or its first part; the frame after what was repaired.
+    /// Repairs the damaged range containing `seq`, or its first part. Returns the seq after the repaired frames.
     async fn repair(&mut self, shard: ShardId, seq: Seq) -> Result<Seq, String> {
         let reader = self.host.reader();
         let read = tokio::task::spawn_blocking(move || {
@@ -173,7 +173,7 @@ async fn prove(session: &mut Session, range: &DamagedRange) -> Result<Proven, St
                     split_frames(message.frames, message.count).map_err(|error| error.to_string())?;
                 session.ask(Out::Credit(v1::LinkCredit { bytes }));
                 for frame in frames {
-                    // What was on its way when another range was asked for.
+                    // Skip frames that were still in flight from an earlier fetch.
                     if frame.header.shard_id() != range.shard || frame.header.seq != next {
                         continue;
                     }

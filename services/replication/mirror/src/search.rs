@@ -1,8 +1,7 @@
-//! The search for frames that a link's source has dropped, sans-IO: everybody else is asked before a copy goes on without them.
+//! Sans-IO search for frames that a link's source has dropped. All other nodes are queried before a mirror skips them.
 //!
-//! In: the checkpoint that came in their place, who there is, and what each says. Out: whom to ask next, and at last which checkpoint to take.
-//! Must never go on for ever: each answer brings the copy further, or leaves one node fewer to ask. What a node has said that it does not have, it
-//! is not asked for again: a log may have a checkpoint every few frames.
+//! The search always terminates, because each response advances the mirror or removes a candidate. A node is not asked
+//! again for frames it has reported missing, since a log may have a checkpoint every few frames.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,47 +10,48 @@ use meridian_types::{NodeId, RegionName, Seq};
 
 use crate::sources::Source;
 
-/// What came of asking a node.
+/// The result of asking one node for frames.
 #[derive(Debug)]
 pub(crate) enum Answer {
-    /// Frames, which the copy has taken.
+    /// The node sent frames and the mirror appended them.
     Brought,
-    /// It has dropped them too: this checkpoint stands for them there.
+    /// The node has dropped the frames too, and has this checkpoint in their place.
     Dropped(Frame),
-    /// It has less than the copy, or not the shard.
+    /// The node is behind the mirror or does not hold the shard.
     Lacks,
-    /// It was not reached, or said nothing.
+    /// The node could not be reached or did not respond.
     Silent,
 }
 
-/// What to do next.
+/// The next action in a search.
 #[derive(Debug)]
 pub(crate) enum Next {
-    /// Ask this node from where the copy ends.
+    /// Fetch from this node, starting at the mirror's end.
     Ask(Source),
-    /// Nobody has the next frame: have the copy go on behind this checkpoint. These regions could not be asked.
+    /// No node has the next frame, so append this checkpoint and continue after it. The listed regions were
+    /// unreachable.
     Take(Frame, Vec<RegionName>),
 }
 
-/// What nodes have said that they do not have of a shard. It is for the next search, soon after: who lacks frames may get them.
+/// The frames of a shard that each node has reported missing. Valid only briefly, because a node may still obtain them.
 #[derive(Debug, Default)]
 pub(crate) struct Missing(BTreeMap<NodeId, Gone>);
 
 #[derive(Debug)]
 enum Gone {
-    /// What this checkpoint stands for.
+    /// The range covered by this checkpoint.
     Dropped(Frame),
-    /// All from this frame on.
+    /// All frames from this seq on.
     From(Seq),
 }
 
 impl Missing {
-    /// Whether nobody has said anything.
+    /// Whether no node has reported anything missing.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// What a node has said, if that answers for this frame too.
+    /// Returns a node's earlier response if it also covers frame `next`.
     fn answer(&self, node: NodeId, next: Seq) -> Option<Answer> {
         match self.0.get(&node)? {
             Gone::Dropped(checkpoint) => {
@@ -63,46 +63,47 @@ impl Missing {
     }
 }
 
-/// See the module.
+/// A search for the frames that one checkpoint replaces.
 #[derive(Debug)]
 pub(crate) struct Search {
     checkpoint: Frame,
-    /// Of those that stand for the next frame, the one that ends first: others may have what is behind it.
+    /// The earliest-ending checkpoint that covers the next frame. Other nodes may have the frames after it.
     shortest: Frame,
     sources: Vec<Source>,
-    /// Those that are still to be asked for the next frame.
+    /// The nodes still to be queried for the next frame.
     left: Vec<Source>,
     answered: BTreeSet<RegionName>,
     silent: BTreeSet<RegionName>,
     missing: Missing,
-    /// The frame that was asked for last.
+    /// The frame that was requested last.
     asked: Seq,
 }
 
 impl Search {
-    /// For what a checkpoint stands for, after others that found this `missing`. Without sources it is taken as it is.
+    /// Starts a search for the range of `checkpoint`, reusing `missing` from earlier searches. Without sources, the
+    /// whole range is skipped.
     pub fn new(checkpoint: Frame, sources: Vec<Source>, missing: Missing) -> Self {
         let (answered, silent) = Default::default();
         let (shortest, left, asked) = (checkpoint.clone(), sources.clone(), checkpoint.header.seq);
         Self { checkpoint, shortest, sources, left, answered, silent, missing, asked }
     }
 
-    /// For the next search.
+    /// Returns the missing frames recorded so far, for the next search.
     pub fn into_missing(self) -> Missing {
         self.missing
     }
 
-    /// Those that are still to be asked after the one that [`Search::next`] has named.
+    /// The nodes still to be queried after the one returned by [`FrameSearch::next`].
     pub fn left(&self) -> &[Source] {
         &self.left
     }
 
-    /// The last frame that is searched for.
+    /// The last seq of the searched range.
     pub fn last(&self) -> Seq {
         self.checkpoint.header.last_seq()
     }
 
-    /// What to do for a copy whose next frame is this one; none: it has all that was searched for.
+    /// Returns the next step for a mirror that needs frame `next`, or `None` if the search is complete.
     pub fn next(&mut self, next: Seq) -> Option<Next> {
         if next > self.last() {
             return None;
@@ -120,7 +121,7 @@ impl Search {
         Some(Next::Take(taken, unasked))
     }
 
-    /// A node that was asked has answered, or not.
+    /// Records the outcome of querying a node.
     pub fn heard(&mut self, source: Source, answer: Answer) {
         let gone = match &answer {
             Answer::Dropped(checkpoint) => Some(Gone::Dropped(checkpoint.clone())),
@@ -142,7 +143,7 @@ impl Search {
                 return;
             }
             Answer::Brought => {
-                // It may have more.
+                // Query this node again first, because it may have more.
                 self.left = self.sources.iter().filter(|known| **known != source).cloned().collect();
                 self.left.push(source.clone());
                 self.shortest = self.checkpoint.clone();
@@ -166,7 +167,7 @@ mod tests {
     use super::*;
     use crate::tests_support::{log, shard};
 
-    /// The checkpoint for some frames.
+    /// Builds a checkpoint that replaces frames `first..=last`.
     fn checkpoint(first: u64, last: u64) -> Frame {
         let log = log(shard(1), 1, last, 10);
         let mut run = Dropped::new(&log[first as usize - 1].header, Timestamp(0));
@@ -174,18 +175,18 @@ mod tests {
         run.frame()
     }
 
-    /// What a node has of frames 1 to 100.
+    /// The frames between 1 and 100 that a fake node holds.
     enum Has {
-        /// All but these.
+        /// All frames except this inclusive range.
         AllBut(u64, u64),
         Nothing,
         NoConnection,
     }
 
-    /// A checkpoint that was taken: the first and the last frame that it stands for, and the regions that were not asked.
+    /// The first and last skipped frame, and the regions that were unreachable.
     type Taken = (u64, u64, Vec<String>);
 
-    /// Searches for frames 1 to 100. Which came, whom that took, and the checkpoints that were taken.
+    /// Searches for frames 1 to 100. Returns the received frames, the number of queries and the skipped ranges.
     fn search(nodes: &[(&str, Has)]) -> (BTreeSet<u64>, usize, Vec<Taken>) {
         search_for((1, 100), nodes, &mut Missing::default())
     }
@@ -264,7 +265,7 @@ mod tests {
         let unasked = || vec!["sa".to_owned()];
         let (_, asked, taken) = search_for((1, 10), &nodes, missing);
         assert_eq!((asked, taken), (3, vec![(1, 10, unasked())]));
-        // The link brings a frame between each two checkpoints. Who was silent may speak.
+        // The link delivers one frame between checkpoints. Only the unreachable node is queried again.
         for first in [12, 22, 32] {
             let (_, asked, taken) = search_for((first, first + 8), &nodes, missing);
             assert_eq!((asked, taken), (1, vec![(first, first + 8, unasked())]));

@@ -22,18 +22,18 @@ use crate::hello::{NodeIdentity, PeerHello, Vetting};
 use crate::protocol::{RefusedReason, SourceMark};
 use crate::{DurableBoard, DurableMark, Feed, FeedEffect, FeedInput, join_frames};
 
-/// How often marks that have moved are told; every tenth time all are.
+/// How often changed marks are sent. Every tenth time, all marks are sent.
 const TELL_EVERY: Duration = Duration::from_millis(100);
-/// A peer that asks without reading the answers is heard no further.
+/// Requests are not read while this many responses are queued for a peer.
 const PENDING_MAX: usize = 64;
-/// A peer that asks for shard after shard is heard no further while so many of its questions are looked up.
+/// Requests are not read while this many disk reads are in flight for a peer.
 const READS_MAX: usize = 64;
-/// How long a leader may take to find out whether it still leads.
+/// How long a leader may take to confirm its leadership.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
-/// What has happened at the shards and is not yet taken up.
+/// Capacity of the channel for shard updates and read results.
 const INPUTS: usize = 64;
 
-/// Serves links: pushes this node's frames to whoever mirrors them.
+/// Serves links, pushing this node's frames to the regions that mirror them.
 #[derive(Clone)]
 pub struct PeerServer {
     me: NodeIdentity,
@@ -44,24 +44,24 @@ pub struct PeerServer {
     neighbours: Arc<dyn Neighbours>,
 }
 
-/// The other nodes of this region.
+/// The server's view of the other nodes of this region.
 pub trait Neighbours: Send + Sync + 'static {
-    /// Tells them what another region has stored: its links lead to one of them each.
+    /// Forwards another region's durable mark to the other nodes, since each link reports to only one of them.
     fn share_durable(&self, shard: ShardId, region: &RegionName, mark: DurableMark);
 
-    /// Whether they alone have replicas of a shard.
+    /// Whether only other nodes have replicas of the shard.
     fn is_placed_elsewhere(&self, shard: ShardId) -> bool;
 
-    /// The nodes of this region that have replicas of a shard, as far as this one knows.
+    /// Returns the nodes of this region that are known to have a replica of the shard.
     fn holders(&self, shard: ShardId) -> Vec<NodeId>;
 
-    /// Whether this node has all that was acknowledged of a shard, wherever it is written, but for what is on its way.
+    /// Whether this node has every frame that the shard's origin has acknowledged, apart from frames in flight.
     fn has_all(&self, shard: ShardId) -> bool;
 }
 
 impl PeerServer {
-    /// Serves what `host` will hold to peers that pass `vetting`, and notes on `board` what they have stored. Until the
-    /// host is set it only greets.
+    /// Creates a server for peers that pass `peer_validator`, and records their reports in `durable_marks`. Until
+    /// `host` is set, it only answers greetings.
     pub fn new(
         me: NodeIdentity,
         host: Arc<OnceLock<Arc<ShardHost>>>,
@@ -137,12 +137,12 @@ struct Session {
     feed: Feed,
     followers: HashMap<ShardId, AbortHandle>,
     inputs: mpsc::Sender<FeedInput>,
-    /// Not yet taken by the connection. What would add frames waits while it is not empty, so it stays small.
+    /// Responses waiting to be sent. Inputs that could add frames wait until this is empty, so it stays small.
     pending: VecDeque<Out>,
-    /// Frames that were read from memory, taken up once what is pending has gone: or all the credit's worth would
-    /// become pending at once.
+    /// Reads served from memory, processed once `pending` is empty. Otherwise the whole credit's worth would be queued
+    /// at once.
     cached: VecDeque<FeedInput>,
-    /// Held by each read that is under way.
+    /// Cloned by each read in flight, to count them.
     reading: Arc<()>,
 }
 
@@ -157,7 +157,7 @@ impl Session {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut count = 0u64;
         loop {
-            // Whatever else has happened first: a long run of frames from memory must not hold it up.
+            // Drain the inbox first, so that a long run of cached frames cannot starve it.
             for _ in 0..INPUTS {
                 let Some(input) = self.pending.is_empty().then(|| inbox.try_recv().ok()).flatten() else {
                     break;
@@ -219,7 +219,7 @@ impl Session {
                     self.fetch_some(shard, from..=Seq(fetch.through_seq), Chain(chain), handle);
                     return Ok(());
                 }
-                // A replica that has left the set may still be here: nothing new will ever come of it.
+                // A replica that has left the set may still exist here, but gets no new frames.
                 let handle = handle.filter(|_| !self.neighbours.is_placed_elsewhere(shard));
                 let mark = handle.as_ref().map(|handle| mark_of(handle, &self.host));
                 if let Some(handle) = &handle {
@@ -251,7 +251,7 @@ impl Session {
                 let totals = Totals { events: mark.events, bytes: mark.bytes };
                 let hosting = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
                 if self.host.get(shard).is_none() {
-                    // Not worth remembering, and a peer could make up any number of them.
+                    // Ignore unknown shards, of which a peer could invent any number.
                     return Ok(());
                 }
                 let mark = DurableMark { seq: Seq(mark.seq), totals, hosting };
@@ -264,8 +264,8 @@ impl Session {
         Ok(())
     }
 
-    /// Frames that are damaged where they are asked for. What is applied here stays what it is, wherever the shard is placed now;
-    /// nothing new is to follow, so the shard is not watched, and [`Session::end_what_has_left`] does not end it.
+    /// Serves a bounded fetch, as used for repairs. Applied frames stay valid wherever the shard is placed now, so the
+    /// shard is not watched and [`FeedSession::reject_moved_shards`] ignores it.
     fn fetch_some(
         &mut self,
         shard: ShardId,
@@ -280,8 +280,8 @@ impl Session {
         self.step(FeedInput::Fetch { shard, from, through, chain_before, mark });
     }
 
-    /// A copy holds more than this leader, which is grave if it is true: so a majority is asked first whether it still
-    /// leads. One that was deposed without having heard of it never gets an answer, and is only behind.
+    /// Confirms leadership with a majority before reporting the serious fault that a mirror is ahead of this leader. A
+    /// deposed leader gets no confirmation and reports that it is merely behind.
     fn confirm(
         &self,
         handle: ShardHandle,
@@ -298,7 +298,7 @@ impl Session {
         });
     }
 
-    /// Passes on that a shard has advanced, as often as there is room for it.
+    /// Forwards a shard's new marks to the feed, coalescing them while the inbox is full.
     fn follow(&mut self, handle: ShardHandle) {
         let shard = handle.id;
         let (inputs, host) = (self.inputs.clone(), self.host.clone());
@@ -327,7 +327,7 @@ impl Session {
         }
     }
 
-    /// A replica may leave the set after it was asked for: the link is to turn to a node that still has one.
+    /// Rejects the fetches of shards whose replica has left this node, so that the link moves to a node that has one.
     fn end_what_has_left(&mut self) {
         let watched = self.feed.wanted().filter(|shard| self.followers.contains_key(shard));
         let left = watched.filter(|shard| self.neighbours.is_placed_elsewhere(*shard));
@@ -351,7 +351,8 @@ impl Session {
                 let asked = self.feed.chain_before(shard);
                 self.blocking(move |reader| {
                     let chain = match reader.chain_at(shard, seq) {
-                        // A copy holds nothing but what was committed: with what was dropped here it need not be compared.
+                        // A mirror holds only committed frames, so its chain is accepted if the frame was dropped
+                        // here.
                         Ok(None) => {
                             reader.is_dropped(shard, seq).map(|is_dropped| asked.filter(|_| is_dropped))
                         }
@@ -413,7 +414,7 @@ impl Session {
         }
     }
 
-    /// Reads from the disk without holding up the connection.
+    /// Runs a disk read on the blocking pool and sends the result to the inbox.
     fn blocking(&self, read: impl FnOnce(&Reader) -> FeedInput + Send + 'static) {
         let (inputs, reader, reading) = (self.inputs.clone(), self.reader.clone(), self.reading.clone());
         tokio::spawn(async move {
@@ -421,7 +422,7 @@ impl Session {
             if let Ok(input) = tokio::task::spawn_blocking(move || read(&reader)).await
                 && inputs.send(input).await.is_ok()
             {
-                // What follows, while that is on its way.
+                // Prefetch the following frames while these are being sent.
                 let _ = tokio::task::spawn_blocking(move || ahead.read_ahead()).await;
             }
             drop(reading);
@@ -449,7 +450,7 @@ fn mark_from(progress: &Progress, shard: ShardId, host: &ShardHost) -> SourceMar
         totals: progress.totals,
         hlc: progress.hlc,
         is_origin_leader: shard.origin == host.home() && progress.ready,
-        // Asked when the mark is told: who has lost touch with the others has no more to show.
+        // Filled in when the mark is sent, because a node cut off from its peers produces no progress update.
         is_all: false,
     }
 }

@@ -1,4 +1,4 @@
-//! A connection to a node of another region, from the end that asks.
+//! The client side of a link connection to another node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,19 +19,19 @@ use crate::sources::Source;
 /// A frame may be as large as a batch, and a message holds at least one.
 const MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 
-/// Connects to a peer's peer listener, with windows and a connection fit for bulk.
+/// Opens connections to a node's peer listener, tuned for bulk transfer.
 pub trait Dialer: Send + Sync + 'static {
-    /// A connection of its own.
+    /// Opens a dedicated connection to `node`.
     fn dial(&self, node: NodeId) -> BoxFuture<'static, Result<Channel, String>>;
 
-    /// How old a connection that is made now may become before it is made anew, so that certificates which are in use then are shown on it;
-    /// none: any age. Not the same for all, or those that were made at once would end at once.
+    /// Returns the age at which a new connection is replaced so that it presents current certificates, or `None` for no
+    /// limit. Implementations add jitter, so that connections do not all end together.
     fn renew_after(&self) -> Option<Duration> {
         None
     }
 }
 
-/// One whose peer was accepted.
+/// A link connection whose peer has passed the handshake.
 pub(crate) struct Session {
     pub source: Source,
     pub requests: mpsc::UnboundedSender<v1::LinkRequest>,
@@ -39,13 +39,13 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// A connection that is gone says so on its other half.
+    /// Queues a request. A closed connection is detected on the response stream instead.
     pub fn ask(&self, request: Out) {
         let _ = self.requests.send(v1::LinkRequest { request: Some(request) });
     }
 }
 
-/// Dials a node, greets it, and makes sure that it is who it should be.
+/// Dials a node, exchanges `Hello` messages and verifies its identity.
 pub(crate) async fn open(
     dialer: Arc<dyn Dialer>,
     me: NodeIdentity,
@@ -78,7 +78,7 @@ pub(crate) async fn open(
     Ok(Session { source, requests, responses })
 }
 
-/// What a peer's refusal says.
+/// Formats a peer's error status.
 pub(crate) fn describe(status: &Status) -> String {
     ApiError::from_status(status).map_or_else(|| status.to_string(), |error| error.to_string())
 }

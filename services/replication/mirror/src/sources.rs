@@ -1,41 +1,40 @@
-//! Whom a link asks: a node of the origin, or, while none of those answers, a node of any other region, for that has the
-//! frames too (relay).
+//! Selects the node that a link connects to: a node of the origin or, while none is reachable, a relay in another
+//! region that mirrors the same frames.
 
 use std::sync::Arc;
 
 use meridian_types::{NodeId, RegionName};
 
-/// A node that can be asked for a region's frames.
+/// A node from which a region's frames can be fetched.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Source {
-    /// The region that it is in.
+    /// The node's own region.
     pub region: RegionName,
-    /// Which node.
     pub node: NodeId,
 }
 
-/// Names every node of the other regions, as they are known now.
+/// Returns all currently known nodes of the other regions.
 pub type KnownNodes = Arc<dyn Fn() -> Vec<Source> + Send + Sync>;
 
-/// The sources of a link, and whose turn it is.
+/// Round-robin selection of a link's source node.
 #[derive(Clone)]
 pub(crate) struct Sources {
     region: RegionName,
     nodes: KnownNodes,
     turn: usize,
     relay_turn: usize,
-    /// Tries in a row that came to nothing.
+    /// Number of consecutive failed attempts.
     failures: usize,
 }
 
 impl Sources {
-    /// Of a region's frames. Where to begin is the caller's: not all nodes of a region at the same one of another.
+    /// Creates a selector for `region`'s frames. Callers vary `start_index` to spread their nodes over the sources.
     pub fn new(region: RegionName, nodes: KnownNodes, first: usize) -> Self {
         Self { region, nodes, turn: first, relay_turn: 0, failures: 0 }
     }
 
-    /// The next to be asked: the origin's nodes in turn, and once a connection was lost and all of them have failed, a relay
-    /// every second time. None while no node is known.
+    /// Returns the next node to dial, or `None` if none is known. Cycles through the origin's nodes; after a lost
+    /// connection and a failure on each of them, every second pick is a relay.
     pub fn next(&mut self) -> Option<Source> {
         let (direct, relays): (Vec<_>, Vec<_>) =
             (self.nodes)().into_iter().partition(|source| self.is_direct(source));
@@ -46,34 +45,34 @@ impl Sources {
         turn(direct, &mut self.turn)
     }
 
-    /// The next of the origin's nodes.
+    /// Returns the next node of the origin.
     pub fn next_direct(&mut self) -> Option<Source> {
         let direct = (self.nodes)().into_iter().filter(|source| self.is_direct(source)).collect();
         turn(direct, &mut self.turn)
     }
 
-    /// A try came to nothing, or a connection was lost.
+    /// Records a failed attempt or a lost connection.
     pub fn failed(&mut self) {
         self.failures = self.failures.saturating_add(1);
     }
 
-    /// A line to the origin was tried beside a relay that works, and carried nothing: the relay's turn is next.
+    /// Makes the next pick a relay, after a trial connection to the origin delivered nothing.
     pub fn relapse(&mut self) {
         let direct = (self.nodes)().iter().filter(|source| self.is_direct(source)).count();
         self.failures = direct + 1;
     }
 
-    /// Another node of the same region, if it is known.
+    /// Looks up `node` among the known nodes of `source`'s region.
     pub fn node_beside(&self, source: &Source, node: NodeId) -> Option<Source> {
         (self.nodes)().into_iter().find(|known| known.region == source.region && known.node == node)
     }
 
-    /// How many tries in a row have come to nothing.
+    /// Returns the number of consecutive failed attempts.
     pub fn failures(&self) -> u32 {
         u32::try_from(self.failures).unwrap_or(u32::MAX)
     }
 
-    /// Frames came.
+    /// Resets the failure count after frames have arrived.
     pub fn progressed(&mut self) {
         self.failures = 0;
     }
@@ -85,7 +84,7 @@ impl Sources {
 }
 
 fn turn(sources: Vec<Source>, turn: &mut usize) -> Option<Source> {
-    // Where nobody is known, it is nobody's turn.
+    // Returns `None` without advancing the cursor if there are no sources.
     let place = turn.checked_rem(sources.len())?;
     *turn = turn.wrapping_add(1);
     sources.into_iter().nth(place)

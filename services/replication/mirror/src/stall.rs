@@ -1,5 +1,5 @@
-//! For how long a link had something to read and made no progress: the whole time, over reconnects and whatever connection a
-//! shard is on, and no moment twice.
+//! Measures the total time that a link had frames to read and made no progress, across reconnects and connections.
+//! Overlapping stalls count once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,23 +8,24 @@ use meridian_types::{ShardId, Timestamp};
 
 use crate::link::Waits;
 
-/// See the module.
+/// Accumulates a link's stalled time.
 #[derive(Debug, Default)]
 pub(crate) struct StallClock {
-    /// Since when each shard waits without progress.
+    /// Since when each shard has been waiting without progress.
     since: BTreeMap<ShardId, Timestamp>,
-    /// Up to when time has been counted.
+    /// The time up to which stalls are included in `total`.
     counted_to: Timestamp,
     total: Duration,
 }
 
 impl StallClock {
-    /// Something of the shard came, or was stored.
+    /// Records that frames of the shard arrived or were stored.
     pub fn progressed(&mut self, shard: ShardId) {
         self.since.remove(&shard);
     }
 
-    /// Looks at a shard. One that is fed has its turn among others of its connection, so their progress is its own.
+    /// Updates a shard's wait state. A shard that is being served shares its connection with others, so their progress
+    /// counts for it too.
     pub fn look(&mut self, shard: ShardId, waits: Waits, connection_progressed: Timestamp, now: Timestamp) {
         if waits == Waits::ForNothing {
             self.since.remove(&shard);
@@ -38,7 +39,7 @@ impl StallClock {
         }
     }
 
-    /// Counts, once some shard has waited for so long; then from when that began.
+    /// Adds to the total once a shard has waited for `threshold`, counting from the start of the wait.
     pub fn count(&mut self, patience: Duration, now: Timestamp) {
         self.counted_to = self.counted_to.min(now);
         let Some(&since) = self.since.values().min() else { return };
@@ -49,7 +50,7 @@ impl StallClock {
         }
     }
 
-    /// The sum.
+    /// Returns the total stalled time.
     pub fn total(&self) -> Duration {
         self.total
     }
@@ -92,7 +93,7 @@ mod tests {
             run(&mut clock, &[(1, Waits::Fed, now)], now, now + 100);
         }
         assert_eq!(clock.total(), Duration::ZERO);
-        // The connection goes on with others; this shard alone is refused.
+        // The connection makes progress with other shards, and only this one is rejected.
         for now in (60_000..70_000).step_by(100) {
             run(&mut clock, &[(1, Waits::Unfed, now)], now, now + 100);
         }

@@ -1,42 +1,42 @@
-//! What a link shows of itself.
+//! The status that a link reports: state, lag and faults.
 
 use std::time::Duration;
 
 use meridian_types::{RegionName, Seq, ShardId};
 
-/// How a link is.
+/// The overall state of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LinkState {
-    /// No connection, no Hello yet, or the source has not yet said how far it is: the backlog is what was last known.
+    /// The link is disconnected, in its handshake, or waiting for the source's marks. The backlog is the last known
+    /// one.
     #[default]
     Connecting,
     /// Frames flow, or there is nothing to read.
     Live,
-    /// Connected, something to read, no progress.
+    /// The link has frames to read but makes no progress.
     Stalled,
-    /// At least one copy differs from its origin; it takes nothing more.
+    /// At least one mirrored shard has a fault and accepts no more frames.
     Faulted,
 }
 
-/// What is wrong with a shard's copy.
+/// The kind of fault of a mirrored shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultReason {
-    /// It and its origin have two histories.
+    /// The mirror and its origin have diverged.
     ChainDiffers,
-    /// The origin's leader has less than it.
+    /// The origin's leader has fewer frames than the mirror.
     OriginShorter,
-    /// The source is damaged there, and may be repaired.
+    /// The source is damaged at this position, and may be repaired.
     Damaged,
-    /// It has lost its end, and takes nothing until it follows or leads again.
+    /// The mirror has lost the end of its log, and accepts nothing until it follows or leads again.
     CopyDamaged,
 }
 
 impl FaultReason {
-    /// All of them.
     pub const ALL: &'static [Self] =
         &[Self::ChainDiffers, Self::OriginShorter, Self::Damaged, Self::CopyDamaged];
 
-    /// What it means, for the manual.
+    /// Describes the fault for the manual.
     pub const fn meaning(self) -> &'static str {
         match self {
             Self::ChainDiffers => "The mirror and its origin have different events at the same position.",
@@ -48,7 +48,7 @@ impl FaultReason {
         }
     }
 
-    /// What an operator is to do about it.
+    /// Tells an operator what to do about the fault.
     pub const fn remedy(self) -> &'static str {
         match self {
             Self::ChainDiffers | Self::OriginShorter => {
@@ -66,7 +66,7 @@ impl FaultReason {
         }
     }
 
-    /// As programs are told it. Stable.
+    /// The stable, machine-readable name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::ChainDiffers => "CHAIN_DIFFERS",
@@ -77,57 +77,53 @@ impl FaultReason {
     }
 }
 
-/// Why a shard's copy takes nothing more from a link.
+/// A fault that stops a mirrored shard from accepting frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardFault {
-    /// Which.
     pub shard: ShardId,
-    /// Where.
+    /// The position at which the fault occurred.
     pub seq: Seq,
-    /// Why.
     pub reason: FaultReason,
-    /// For people.
+    /// Human-readable explanation.
     pub message: String,
 }
 
 /// A link's state, for lag and metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkStatus {
-    /// The other end's region: where the frames come from.
+    /// The region in which the frames originate.
     pub source: Option<RegionName>,
-    /// The region that the frames come through, where that is not their origin.
+    /// The region that relays the frames, if they do not come directly from the origin.
     pub relay: Option<RegionName>,
-    /// How it is.
     pub state: LinkState,
-    /// Whether `events` are all that this region lacks of its origin. They are not, or may not be, while the source is no
-    /// node of the origin, has lost touch with the others there, or says nothing.
+    /// Whether `lag_events` is the whole lag behind the origin. It may not be while the source is a relay, is cut off
+    /// from its peers, or is unresponsive.
     pub is_known: bool,
     /// Events that the source is known to have committed and this region has not.
     pub events: u64,
-    /// Bytes of them.
+    /// The size of those events in bytes.
     pub bytes: u64,
-    /// How long ago the oldest of them was published; none: that is not known.
+    /// The age of the oldest missing event, or `None` if unknown.
     pub oldest: Option<Duration>,
-    /// Measured.
+    /// The last measured round-trip time.
     pub round_trip: Option<Duration>,
-    /// What is faulted.
     pub faults: Vec<ShardFault>,
-    /// How often it was connected anew.
+    /// Number of reconnects.
     pub reconnects: u64,
-    /// How often it was connected anew because it made no progress.
+    /// Number of reconnects caused by a lack of progress.
     pub stalls: u64,
-    /// For how long there was something to read and no progress, in all, over reconnects too.
+    /// Total time with frames to read and no progress, across reconnects.
     pub stalled: Duration,
-    /// Connections besides the first, to nodes that hold what that one's does not.
+    /// Number of extra connections, to nodes with shards that the main connection's node lacks.
     pub extra_connections: u32,
 }
 
-/// What is missing for less than this is on its way.
+/// Events missing for less than this count as in flight rather than as a backlog.
 const ON_ITS_WAY: Duration = Duration::from_secs(1);
 
 impl LinkStatus {
-    /// Whether all comes directly from its origin, and as it is written. Whoever takes it through a relay cannot say so to others: two that
-    /// relay for each other would believe it for ever.
+    /// Whether events arrive directly from the origin and without a backlog. A relayed link never qualifies, because
+    /// two regions relaying for each other would confirm each other forever.
     pub fn is_abreast(&self) -> bool {
         self.relay.is_none() && self.is_known && self.oldest.is_some_and(|oldest| oldest < ON_ITS_WAY)
     }

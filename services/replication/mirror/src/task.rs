@@ -1,4 +1,5 @@
-//! What runs a link: it executes the effects of [`Connections`], and decides which node the main connection leads to next.
+//! The task that drives a link. It executes the effects of [`Connections`] and chooses the node for the main
+//! connection.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -32,45 +33,45 @@ use crate::status::LinkStatus;
 const TICK: Duration = Duration::from_millis(100);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
-/// Messages shorter than this are copied out of what they came in.
+/// Frame payloads smaller than this are copied out of the receive buffer.
 const COPIED: usize = 64 * 1024;
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
-/// Shards wait for a connection, and other nodes may hold them too.
+/// Shorter than [`CONNECT_TIMEOUT`], because shards are waiting and other nodes may hold them too.
 const ANOTHER_WITHIN: Duration = Duration::from_secs(5);
-/// More nodes than hold any shard. A peer's word.
+/// Caps the holder list from a peer. No shard has this many replicas.
 const HOLDERS_MAX: usize = 64;
 
-/// What a connection's source says, and in the end that it says no more.
+/// A connection's responses, followed by `Ok(None)` when it ends.
 type Responses = BoxStream<'static, Result<Option<v1::LinkResponse>, Status>>;
 type Connecting = BoxFuture<'static, Result<Session, String>>;
-/// An attempt at a connection, by its number.
+/// A pending dial of an extra connection, tagged with its node and attempt number.
 type Opening = BoxFuture<'static, (NodeId, u64, Result<Session, String>)>;
 
-/// The half of a connection that asks.
+/// The sending half of a connection.
 struct Outbound {
     source: Source,
     requests: mpsc::UnboundedSender<v1::LinkRequest>,
 }
 
-/// See the module.
+/// Drives the connections of one link.
 pub(crate) struct LinkTask {
     parts: LinkParts,
     copies: HashMap<ShardId, ShardHandle>,
     detours: Detours,
     outbound: HashMap<ConnectionId, Outbound>,
     responses: StreamMap<ConnectionId, Responses>,
-    /// Legs that are being opened: where to, and which attempt counts.
+    /// The current attempt number and target of each extra connection being dialled.
     opening: HashMap<NodeId, (u64, Source)>,
     attempts: u64,
     direct_line: DirectLine,
-    /// Pings carry the time since then: a clock that steps measures nothing.
+    /// Pings carry the time elapsed since this instant, which is immune to wall-clock steps.
     opened: Instant,
 }
 
-/// What a link is made of.
+/// The dependencies and state from which a [`LinkTask`] is built.
 pub(crate) struct LinkParts {
     pub me: NodeIdentity,
-    /// Where its frames come from.
+    /// The region whose frames the link mirrors.
     pub region: RegionName,
     pub dialer: Arc<dyn Dialer>,
     pub clock: Arc<dyn Clock>,
@@ -78,12 +79,12 @@ pub(crate) struct LinkParts {
     pub sources: Sources,
     pub connections: Connections,
     pub status: watch::Sender<LinkStatus>,
-    /// Who is asked for what a source has dropped.
+    /// Fetches frames that the source has dropped from other nodes.
     pub others: Option<Arc<Others>>,
 }
 
 impl LinkTask {
-    /// A link that is not connected.
+    /// Creates the task of a disconnected link.
     pub fn new(parts: LinkParts) -> Self {
         Self {
             detours: Detours::new(parts.others.clone()),
@@ -98,7 +99,7 @@ impl LinkTask {
         }
     }
 
-    /// For ever: `events` tell how the copies are.
+    /// Runs the link until aborted. `events` delivers the state of the mirrored shards.
     pub async fn run(mut self, mut events: mpsc::Receiver<(ShardHandle, CopyState)>) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -106,7 +107,7 @@ impl LinkTask {
         let mut connecting: Option<Connecting> = Some(self.connect(first, Duration::ZERO, CONNECT_WITHIN));
         // While frames come through a relay, their origin is tried again.
         let mut returning: Option<Connecting> = None;
-        // While all is well, for the day on which the main connection is too old.
+        // Replaces a healthy main connection when it reaches its maximum age.
         let mut renewing: Option<Connecting> = None;
         let mut opening: FuturesUnordered<Opening> = FuturesUnordered::new();
         loop {
@@ -136,8 +137,8 @@ impl LinkTask {
                             self.connected(ConnectionId::Main, session, &mut effects);
                         }
                         Err(why) => {
-                            // Not the first failure, which a start is full of, but the second and every tenth from there: a
-                            // region that is down for an hour is one story.
+                            // Skip the first failure, which is common at startup. Log the second and every tenth after
+                            // it, so that a long outage does not flood the log.
                             if self.parts.sources.failures() % 10 == 1 {
                                 tracing::warn!(region = %self.parts.region, why, "the link failed to connect; retrying");
                             }
@@ -220,7 +221,7 @@ impl LinkTask {
                 self.show(now);
                 (returning, renewing) = (None, None);
                 connecting = Some(self.connect_next());
-                // The main connection is gone, and this gives up no other for it.
+                // The main connection is already closed, so the result can be ignored.
                 let _ = self.execute(effects, &mut opening).await;
             }
         }
@@ -228,7 +229,7 @@ impl LinkTask {
 
     fn connected(&mut self, id: ConnectionId, session: Session, effects: &mut Vec<ConnectionsEffect>) {
         let Session { source, requests, responses } = session;
-        // The map forgets what has ended without a word.
+        // `StreamMap` silently removes finished streams, so append an explicit end marker.
         let end = stream::once(async { Ok(None) });
         let responses = responses.map(|response| response.map(Some)).chain(end);
         self.responses.insert(id, responses.boxed());
@@ -241,7 +242,7 @@ impl LinkTask {
         self.responses.remove(&id);
     }
 
-    /// The direct way is there again: what leads through a relay ends, the main connection and all others.
+    /// Closes the main connection and all others through a relay, now that the origin is reachable.
     fn leave_relay(&mut self, effects: &mut Vec<ConnectionsEffect>) {
         let now = self.parts.clock.now();
         self.direct_line.tried();
@@ -259,7 +260,8 @@ impl LinkTask {
         }
     }
 
-    /// Exponential, with full jitter, so that a region that comes back is not met by everyone at once.
+    /// Returns an exponential backoff with full jitter, so that a recovering region is not dialled by all nodes at
+    /// once.
     fn backoff(&self) -> Duration {
         let ceiling =
             BACKOFF_MAX.min(BACKOFF_MIN * 2u32.saturating_pow(self.parts.sources.failures().min(10)));
@@ -276,13 +278,13 @@ impl LinkTask {
         self.connect(source, self.direct_line.wait(), CONNECT_WITHIN)
     }
 
-    /// Another connection to the same node, once the one that is made now is too old; none: it may have any age.
+    /// Schedules a replacement connection to the same node. Returns `None` if connections have no maximum age.
     fn connect_anew(&self, source: &Source) -> Option<Connecting> {
         let age = self.parts.dialer.renew_after()?;
         Some(self.connect(Some(source.clone()), age, CONNECT_WITHIN))
     }
 
-    /// One more connection, to a node of the region that the main connection leads to.
+    /// Dials an extra connection to a node in the main connection's region.
     fn open_another(&mut self, node: NodeId, within: Duration) -> Option<Opening> {
         let source = self.parts.sources.node_beside(&self.outbound.get(&ConnectionId::Main)?.source, node)?;
         self.attempts += 1;
@@ -329,13 +331,15 @@ impl LinkTask {
             In::Hello(_) => return Err("received a second Hello".to_owned()),
             In::Frames(message) => {
                 let shard = shard_of(message.shard.as_ref())?;
-                // A few small frames lie in a buffer with others' bytes, which they would keep alive in the tail.
+                // Small frames share a receive buffer with other data, which they would keep alive while cached in the
+                // log's tail.
                 let bytes = message.frames;
                 let bytes = if bytes.len() < COPIED { Bytes::copy_from_slice(&bytes) } else { bytes };
-                // Damaged on the way: nothing of it is used, and a new connection brings it again.
+                // A message corrupted in transit is discarded, and fetched again on a new connection.
                 let frames = split_frames(bytes, message.count).map_err(|error| error.to_string())?;
                 if id == ConnectionId::Main {
-                    // Only now: a peer whose every message ends the connection is not dialled ten times a second.
+                    // Reset the backoff only after a valid message, so that a peer sending only bad ones is not
+                    // redialled ten times per second.
                     self.parts.sources.progressed();
                 }
                 LinkInput::Frames { shard, frames }
@@ -344,7 +348,7 @@ impl LinkTask {
                 let shard = shard_of(mark.shard.as_ref())?;
                 let totals = Totals { events: mark.events, bytes: mark.bytes };
                 let (seq, hlc) = (Seq(mark.committed_seq), Hlc(mark.hlc));
-                // A node of version 0.1.0 does not say; one of the origin mostly has all.
+                // Version 0.1.0 omits the flag. A node of the origin usually has everything.
                 let is_all = mark.is_all.unwrap_or_else(|| self.is_direct(id));
                 LinkInput::Mark(shard, SourceMark { seq, totals, hlc, is_origin_leader: false, is_all })
             }
@@ -376,7 +380,7 @@ impl LinkTask {
         Ok(())
     }
 
-    /// Of the nodes that a connection's source names, those that are known, in its region, and not itself.
+    /// Filters the holders that a source reports to the other known nodes of its region.
     fn known(&self, id: ConnectionId, named: &[u32]) -> Vec<NodeId> {
         let Some(outbound) = self.outbound.get(&id) else { return Vec::new() };
         let named = named.iter().take(HOLDERS_MAX).map(|node| NodeId(*node));
@@ -392,7 +396,7 @@ impl LinkTask {
         self.outbound.get(&id).is_some_and(|outbound| self.parts.sources.is_direct(&outbound.source))
     }
 
-    /// The one place where a link's effects happen. Says why the main connection is to be given up, if it is.
+    /// Executes the link's effects. Returns the reason if the main connection must be dropped.
     async fn execute(
         &mut self,
         effects: Vec<ConnectionsEffect>,
@@ -433,7 +437,7 @@ impl LinkTask {
                     continue;
                 }
                 LinkEffect::Reconnect => {
-                    // What is to be done on the other connections is done all the same.
+                    // The effects for the other connections are still executed.
                     lost = Some("the link made no progress although events are waiting".to_owned());
                     continue;
                 }
@@ -445,7 +449,7 @@ impl LinkTask {
                 }),
                 LinkEffect::Credit(bytes) => Out::Credit(v1::LinkCredit { bytes }),
                 LinkEffect::Withdraw(bytes) => Out::Withdraw(v1::LinkCredit { bytes }),
-                // The origin alone keeps account of it, and asks on its own links.
+                // Only the origin tracks durable marks, so relays are not told.
                 LinkEffect::Durable(..) if !self.is_direct(id) => continue,
                 LinkEffect::Durable(shard, mark) => Out::Durable(v1::DurableMark {
                     shard: Some(shard.into()),
@@ -459,7 +463,7 @@ impl LinkTask {
                 LinkEffect::Ping => Out::Ping(v1::Ping { nonce: self.opened.elapsed().as_micros() as u64 }),
             };
             if let Some(outbound) = self.outbound.get(&id) {
-                // A connection that is gone says so on its other half.
+                // A closed connection is detected on the response stream instead.
                 let _ = outbound.requests.send(v1::LinkRequest { request: Some(request) });
             }
         }

@@ -1,4 +1,4 @@
-//! Logs for the tests of this crate.
+//! Builds frame logs and marks for this crate's tests.
 
 use bytes::Bytes;
 use meridian_shard::Totals;
@@ -13,7 +13,8 @@ pub fn shard(no: u16) -> ShardId {
     ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) }
 }
 
-/// The first `count` frames of a shard's log, each with a payload of `bytes` bytes; another `history`, other frames.
+/// Builds the first `count` frames of a shard's log, with payloads of `bytes` bytes. A different `history` gives a
+/// diverged log.
 pub fn log(shard: ShardId, history: u32, count: u64, bytes: usize) -> Vec<Frame> {
     let mut frames: Vec<Frame> = Vec::new();
     for seq in 1..=count {
@@ -39,12 +40,12 @@ pub fn log(shard: ShardId, history: u32, count: u64, bytes: usize) -> Vec<Frame>
     frames
 }
 
-/// The chain through frame `seq` of a log.
+/// Returns the chain hash at frame `seq` of a log.
 pub fn chain_at(log: &[Frame], seq: u64) -> Chain {
     seq.checked_sub(1).map_or(Chain::GENESIS, |at| log[at as usize].header.chain)
 }
 
-/// A source that holds frames up to `seq`, ten events each.
+/// Builds the mark of a source with frames up to `seq`, of ten events each.
 pub fn mark(seq: u64) -> SourceMark {
     SourceMark {
         seq: Seq(seq),

@@ -1,4 +1,5 @@
-//! A link under everything that can happen to it, from seeds. Faults 20, 21, 28 and the link's part of 17 and 22.
+//! Seeded simulation of a link under crashes, network faults and clock jumps. Covers faults 20, 21 and 28, and the
+//! link's part of 17 and 22.
 
 mod sim;
 
@@ -6,7 +7,7 @@ use sim::{Met, World};
 
 const SEEDS: u64 = 3_000;
 
-/// `MERIDIAN_SEEDS` multiplies; `MERIDIAN_SEED=n` runs the one that failed.
+/// Returns the seeds to run. `MERIDIAN_SEEDS` multiplies their number, and `MERIDIAN_SEED=n` selects a single one.
 fn seeds(base: u64) -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().expect("a number"));
     match number("MERIDIAN_SEED") {

@@ -1,5 +1,5 @@
-//! What a node of a region does all the time: it says that it is there, tells its shards who was elected, and drives
-//! placement while it leads that group.
+//! A node's background task in its region. It sends heartbeats, passes election results to the local shards, and drives
+//! placement while the node leads that group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,26 +22,26 @@ use crate::inputs::{Event, Shards};
 use crate::region::{Region, RegionConfig};
 
 const TICK: Duration = Duration::from_millis(20);
-/// A learner that lacks at most so many frames is as good as there.
+/// A learner that lags by at most this many frames counts as caught up.
 const WITHIN_REACH: u64 = 1024;
-/// A new leader of the group first catches up with what its predecessor has had answered.
+/// How long a new group leader waits to apply everything that its predecessor acknowledged.
 const BARRIER_WITHIN: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The background task that sends heartbeats and runs the placement driver.
 pub struct Agent {
     region: Region,
     events: mpsc::UnboundedReceiver<Event>,
     clock: DriverClock,
     driving: Option<Driving>,
     heartbeat_due: Instant,
-    /// What the driver was last told of the shards that the region shall have.
+    /// The shards that the region should have, as last reported to the driver.
     wanted: Vec<ShardId>,
-    /// The last heartbeat of each node, and when it came: for the day on which this node drives.
+    /// Each node's last heartbeat and its arrival time, used if this node becomes the driver.
     heard: BTreeMap<NodeId, (Heartbeat, Timestamp)>,
 }
 
 impl Agent {
-    /// The region of a node, and its agent, which does nothing before it runs.
+    /// Creates a node's [`Region`] and its agent, which is idle until [`Self::run`] is called.
     pub fn new(
         me: NodeIdentity,
         config: RegionConfig,
@@ -65,7 +65,7 @@ impl Agent {
         (region, agent)
     }
 
-    /// For ever. The region's host must be set.
+    /// Runs until the placement group stops. The region's shard host must be set first.
     pub async fn run(mut self) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -108,8 +108,8 @@ impl Agent {
         }
     }
 
-    /// Drives exactly while this node leads the group, as far as it knows: one that does not know yet that it was deposed
-    /// proposes in vain.
+    /// Runs the driver exactly while this node believes that it leads the group. A deposed leader's proposals fail
+    /// harmlessly.
     async fn follow_role(&mut self) {
         let leads = self.region.0.placement.status().role == Role::Leader;
         if !leads {
@@ -118,7 +118,7 @@ impl Agent {
             match self.region.0.placement.barrier(BARRIER_WITHIN).await {
                 Ok(()) => {
                     tracing::info!("this node is now the region's placement driver");
-                    // What came meanwhile, or those who said it would look silent.
+                    // Process the queued heartbeats first, or their senders would look dead.
                     while let Ok(event) = self.events.try_recv() {
                         self.on_event(event);
                     }
@@ -153,7 +153,7 @@ impl Agent {
         }
     }
 
-    /// A region that was restored writes shards that nobody had before.
+    /// Tells the driver if the set of shards has changed, as it does when a region is restored.
     fn look_for_shards(&mut self) {
         if self.driving.is_none() {
             return;
@@ -167,7 +167,7 @@ impl Agent {
 
     async fn beat(&mut self) {
         let heartbeat = self.heartbeat().await;
-        // To all: whoever drives next knows at once who is there.
+        // Broadcast, so that the next driver knows immediately which nodes are alive.
         let catalog = self.region.0.shards.revision();
         self.region.0.say_all(&Word::Heartbeat(heartbeat_to_wire(
             &heartbeat,

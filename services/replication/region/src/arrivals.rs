@@ -1,9 +1,9 @@
-//! Who was there before this node listened, and who came since.
+//! Records the region's members when this node starts listening, to tell them from nodes that join later.
 
 use meridian_types::NodeId;
 use tokio::time::Instant;
 
-/// The nodes that placement has counted in since this one began to listen.
+/// The members of placement at the time when this node started listening.
 #[derive(Debug, Default)]
 pub(crate) struct Arrivals {
     pub began: Option<Instant>,
@@ -11,7 +11,7 @@ pub(crate) struct Arrivals {
 }
 
 impl Arrivals {
-    /// Who takes part now. The first look tells who was there before.
+    /// Records the current members. Only the first call has an effect.
     pub fn look(&mut self, nodes: impl Iterator<Item = NodeId>) {
         if self.began.is_none() {
             self.first = nodes.collect();

@@ -1,4 +1,4 @@
-//! Who has the catalog: every node of the cluster.
+//! Keeps every node of the cluster in the catalog's Raft group.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use meridian_metadata::catalog::NodeRow;
 use meridian_metadata::members::{Rule, Wanted};
 use meridian_metadata::{CatalogHandle, WantedNodes};
 
-/// Keeps the members of the catalog's Raft group what the catalog itself says, for ever.
+/// Continuously aligns the members of the catalog's Raft group with the nodes listed in the catalog.
 pub async fn keep_catalog_members(catalog: CatalogHandle) {
     let known = catalog.clone();
     let wanted: WantedNodes = Arc::new(move || {

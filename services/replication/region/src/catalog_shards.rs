@@ -1,4 +1,4 @@
-//! Which shards a region has, as the catalog knows them now.
+//! Reads a region's current shards from the catalog.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,8 @@ use meridian_types::{NodeId, Origin, Seq, ShardId};
 
 use crate::inputs::Shards;
 
-/// The catalog's word on shards, for a node that writes as `home`.
+/// The catalog's view of the shards of a node that writes as `home`.
 pub struct CatalogShards {
-    /// The catalog.
     pub catalog: CatalogHandle,
     /// The incarnation of its region that this process serves.
     pub home: Origin,

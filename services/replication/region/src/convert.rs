@@ -1,4 +1,4 @@
-//! Between words on the wire and what the cores know.
+//! Converts between peer messages on the wire and the types of the sans-IO cores.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use meridian_types::{
 };
 use meridian_wire::v1::{self, replica_word};
 
-/// A word that says nothing that this build understands.
+/// A peer message that is malformed or not supported by this build.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct BadWord(pub String);
@@ -103,8 +103,8 @@ pub(crate) fn replica_from_wire(word: v1::ReplicaWord) -> Result<(ShardId, Messa
     Ok((shard, message))
 }
 
-/// `catalog`: how many of its changes are applied. `abreast`: the regions whose events the node's links bring as they come. `kafka`: where clients
-/// of Kafka reach it.
+/// Encodes a heartbeat. `catalog_revision` counts the applied catalog changes, `up_to_date_regions` lists the regions
+/// mirrored without a backlog, and `kafka_address` is the node's address for Kafka clients.
 pub(crate) fn heartbeat_to_wire(
     heartbeat: &Heartbeat,
     catalog: u64,
@@ -207,7 +207,7 @@ pub(crate) fn told_from_wire(told: &v1::TellElections) -> Result<Vec<(ShardId, E
     told.elections.iter().map(election).collect()
 }
 
-/// A placement's election, as a replica takes it.
+/// Converts placement's election record into the form that a replica takes.
 pub(crate) fn election_of(elected: Elected, version: SetVersion, members: Vec<NodeId>) -> Election {
     let Elected { epoch, node, boot } = elected;
     Election { epoch, leader: node, boot, set: ReplicaSet { version, members } }
@@ -223,7 +223,7 @@ pub(crate) fn choice_from_wire(choice: v1::PartitionChoice) -> Choice {
     Choice { among, of, goes_on }
 }
 
-/// What a forwarded publish came to; none: the leader's node stops.
+/// Encodes the result of a forwarded publish. `None` means that the leader's node is stopping.
 pub(crate) fn answer_to_wire(id: u64, answer: Option<Result<Ack, Reject>>) -> v1::ForwardAnswer {
     use v1::forward_answer::Answer;
     use v1::forward_reject::Code;
@@ -252,7 +252,8 @@ pub(crate) fn answer_to_wire(id: u64, answer: Option<Result<Ack, Reject>>) -> v1
     v1::ForwardAnswer { id, answer: Some(answer) }
 }
 
-/// The inverse of [`answer_to_wire`]; none: the leader's node stops, or said what is not known here.
+/// The inverse of [`forward_result_to_wire`]. Returns `None` if the leader's node is stopping or the result is not
+/// recognised.
 pub(crate) fn answer_from_wire(answer: v1::ForwardAnswer) -> Option<Result<Ack, Reject>> {
     use v1::forward_answer::Answer;
     use v1::forward_reject::Code;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use meridian_types::Timestamp;
 use tokio::time::Instant;
 
-/// The most that the clock advances between two readings. The agent reads it on every tick, so a longer gap is a stall.
+/// The maximum advance between two readings. The agent reads the clock on every tick, so a longer interval is a stall.
 const MAX_STEP: Duration = Duration::from_millis(100);
 
 /// A monotonic clock that leaves out stalls.

@@ -1,4 +1,4 @@
-//! Executes what the placement driver wants, while this node leads the placement group.
+//! Executes the placement driver's effects while this node leads the placement group.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,19 +14,19 @@ use crate::elections;
 use crate::inputs::Event;
 use crate::region::Region;
 
-/// Changes in a command: more than that would be a large one.
+/// Limits the size of one Raft command.
 const CHANGES: usize = 128;
 const PROPOSE_WITHIN: Duration = Duration::from_secs(1);
 
-/// A leadership of the placement group.
+/// Runs the placement driver for one leadership of the placement group.
 pub(crate) struct Driving {
     region: Region,
     driver: Driver,
 }
 
 impl Driving {
-    /// Begins to drive: `wanted` is every shard that the region shall have, `heard` each node's last heartbeat and when it
-    /// came.
+    /// Starts the driver. `desired_shards` lists every shard that the region should have, and `heartbeats` each node's
+    /// last heartbeat with its arrival time.
     pub fn new(
         region: Region,
         wanted: Vec<ShardId>,
@@ -61,7 +61,7 @@ impl Driving {
         }
     }
 
-    /// One line for each leader that is about to lose shards, with the reason.
+    /// Logs one line, with the reason, for each leader that is about to lose shards.
     fn log_new_elections(&self, state: &Placement, changes: &[Change], now: Timestamp) {
         let mut counts: BTreeMap<(NodeId, &str), usize> = BTreeMap::new();
         for change in changes {
@@ -123,7 +123,7 @@ async fn propose(region: Region, changes: Vec<Change>) {
     let _ = region.0.events.send(Event::Proposed(done));
 }
 
-/// One line for each election that placement accepted.
+/// Logs one line for each election that placement accepted.
 fn log_elected(changes: &[Change], reply: &[u8]) {
     for (change, outcome) in changes.iter().zip(reply_from_bytes(reply).unwrap_or_default()) {
         if let (Change::Elect { shard, epoch, node, .. }, Ok(())) = (change, outcome) {

@@ -1,4 +1,4 @@
-//! Placement's word to this node's shards: fences, who was elected, and that a replica has no part in its shard any more.
+//! Applies placement's decisions to the local shards: fences, election results and replica removals.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use meridian_types::{LeaderEpoch, ShardId};
 use crate::convert::election_of;
 use crate::region::Region;
 
-/// A promise is one synced write. A shard that takes longer is left out, and asked again.
+/// A promise takes one synced write. A shard that takes longer is omitted from the response and fenced again later.
 const FENCE_WITHIN: Duration = Duration::from_secs(2);
-/// How long placement may take to say how far it is, and the pause before it is asked again.
+/// How long to wait for a read barrier of the placement group.
 const BARRIER_WITHIN: Duration = Duration::from_secs(1);
 const BARRIER_PAUSE: Duration = Duration::from_millis(200);
 
-/// Has each shard promise its epoch; the answers of those that could.
+/// Asks each shard to promise its epoch, and returns the responses that arrive in time.
 pub(crate) async fn fence(region: &Region, wanted: Vec<(ShardId, LeaderEpoch)>) -> Vec<FenceAnswer> {
     let Some(host) = region.0.host.get() else { return Vec::new() };
     let answers = wanted.into_iter().map(|(shard, epoch)| async move {
         let handle = host.ensure(shard).inspect_err(|error| log(shard, error)).ok()?;
         if handle.progress().awaits_begun {
-            // Until it is told, it may not answer.
+            // A damaged replica must not respond until it knows the latest epoch that placement has started.
             tokio::spawn(tell_damaged(region.clone(), handle.clone()));
         }
         let answer = tokio::time::timeout(FENCE_WITHIN, handle.fence(epoch)).await.ok()??;
@@ -35,7 +35,7 @@ pub(crate) async fn fence(region: &Region, wanted: Vec<(ShardId, LeaderEpoch)>) 
     join_all(answers).await.into_iter().flatten().collect()
 }
 
-/// Tells a shard whom placement has elected.
+/// Passes an election result to a local shard.
 pub(crate) async fn tell(region: &Region, shard: ShardId, election: Election) {
     let Some(host) = region.0.host.get() else { return };
     match host.ensure(shard) {
@@ -47,10 +47,10 @@ pub(crate) async fn tell(region: &Region, shard: ShardId, election: Election) {
     }
 }
 
-/// A damaged replica may have lost promises. All of them were begun before this process, so it first hears what placement
-/// has begun up to now; and then whom it has elected.
+/// Tells a damaged replica the latest epoch that placement has started, and then the elected leader. It may have lost
+/// promises, but only for epochs started before this process.
 async fn tell_damaged(region: Region, handle: ShardHandle) {
-    // Fences and elections come again and again until it answers: one of them asks.
+    // Fences and elections repeat until the replica responds, so let only one task query placement.
     if !region.0.asking.lock().insert(handle.id) {
         return;
     }
@@ -75,7 +75,7 @@ async fn ask_and_tell(region: &Region, handle: &ShardHandle) {
     }
 }
 
-/// Tells this node's shards what the placement's state says, as far as they do not know it.
+/// Brings all local shards up to date with the placement state.
 pub(crate) async fn tell_all(region: &Region) {
     let state = region.0.placement.state();
     let me = region.0.me.node;
@@ -99,7 +99,7 @@ pub(crate) async fn tell_all(region: &Region) {
     }
 }
 
-/// What a node holds of a shard in which it has no part, and has not applied, would be kept for ever.
+/// Tells a replica that it was removed from its shard. Its unapplied frames would otherwise be retained forever.
 async fn leave(region: &Region, shard: ShardId, begun: LeaderEpoch) {
     let handle = region.0.host.get().and_then(|host| host.get(shard));
     let has_more = |handle: &ShardHandle| {

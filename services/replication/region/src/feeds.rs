@@ -1,4 +1,4 @@
-//! Followers are fed: a task for each, which reads the shard's log to its end and sends what is new.
+//! Replicates shard logs to followers, with one task per follower that tails the log and sends new frames.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,17 +13,17 @@ use tokio::task::AbortHandle;
 use crate::convert::replica_to_wire;
 use crate::peer_connection::PeerConnection;
 
-/// Bytes of frames in a word, unless one frame alone has more.
+/// Maximum frame bytes per message, unless a single frame is larger.
 const CHUNK: usize = 256 * 1024;
-/// After how long a frame that cannot be read is tried again.
+/// Delay before retrying a frame that could not be read.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The feeds that are under way.
+/// The running feed tasks, by shard and follower.
 #[derive(Default)]
 pub(crate) struct Feeds(Mutex<HashMap<ShardId, HashMap<NodeId, AbortHandle>>>);
 
 impl Feeds {
-    /// Feeds a node in the place of an earlier feed.
+    /// Starts a feed to `follower`, replacing any earlier one for the same shard.
     pub fn start(&self, to: NodeId, feed: Feed) {
         let shard = feed.shard.id;
         let task = tokio::spawn(feed.run()).abort_handle();
@@ -32,14 +32,14 @@ impl Feeds {
         }
     }
 
-    /// Feeds nobody any more.
+    /// Stops all feeds.
     pub fn stop_all(&self) {
         for task in self.0.lock().drain().flat_map(|(_, tasks)| tasks.into_values()) {
             task.abort();
         }
     }
 
-    /// Feeds nobody of this shard any more.
+    /// Stops all feeds of a shard.
     pub fn stop(&self, shard: ShardId) {
         for task in self.0.lock().remove(&shard).into_iter().flatten() {
             task.1.abort();
@@ -47,18 +47,18 @@ impl Feeds {
     }
 }
 
-/// One shard's log on its way to one follower.
+/// Streams one shard's log to one follower.
 pub(crate) struct Feed {
     pub shard: ShardHandle,
     pub reader: Reader,
     pub connection: Arc<PeerConnection>,
     pub epoch: LeaderEpoch,
-    /// The last frame that the follower has.
+    /// The last frame that the follower has or has been sent.
     pub after: Seq,
 }
 
 impl Feed {
-    /// Ends with the leadership, or with the connection: the follower then asks anew, and that starts another feed.
+    /// Runs until the leadership or the connection ends. The follower then asks again, which starts a new feed.
     async fn run(mut self) {
         let mut watch = self.shard.watch();
         let mut session = None;

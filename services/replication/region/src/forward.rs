@@ -1,4 +1,4 @@
-//! Publishes that met the wrong node, on their way to the leader's.
+//! Tracks publishes that were forwarded to a shard's leader and await its response.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,34 +10,34 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// In one life a node forwards fewer publishes than two to the power of this.
+/// The low bits of a forward ID that count publishes within one boot. The high bits are the boot number.
 const A_LIFE: u32 = 40;
-/// How long a node is waited for once another leads in its place: one that is there answers sooner.
+/// How long to wait for a node after another has replaced it as leader. A live node responds sooner.
 const LEAVE: Duration = Duration::from_millis(300);
 
-/// A publish whose answer is waited for. Dropped, whoever waits hears that it may be lost.
+/// A forwarded publish awaiting its response. Dropping it tells the caller that the outcome is unknown.
 struct Waiting {
     shard: ShardId,
     answer: oneshot::Sender<Result<Ack, Reject>>,
-    /// Since when another node is known to lead.
+    /// Since when another node has been known to lead the shard.
     left: Option<Instant>,
 }
 
-/// Who waits for which node's answer.
+/// The pending forwarded publishes, by target node.
 pub(crate) struct Forwards {
     next: AtomicU64,
     waiting: Mutex<HashMap<NodeId, HashMap<u64, Waiting>>>,
 }
 
 impl Forwards {
-    /// Of a process. A leader answers the node, in whatever life that is by then: so no number comes again that an earlier life may have
-    /// given, or a publish would be acknowledged by another one's answer.
+    /// Creates the table for one boot. IDs are unique across boots, because a leader's late response could otherwise
+    /// acknowledge a different publish after a restart.
     pub fn of(boot: Boot) -> Self {
         Self { next: AtomicU64::new(boot.0 << A_LIFE), waiting: Mutex::default() }
     }
 
-    /// A number for a publish, and what its answer will arrive at. It ends without one where the answer may be lost:
-    /// whether the batch is stored is then not known, and a retry finds out.
+    /// Allocates an ID and a receiver for a publish. If the receiver closes without a result, it is unknown whether the
+    /// batch was stored, and a retry finds out.
     pub fn begin(&self, node: NodeId, shard: ShardId) -> (u64, oneshot::Receiver<Result<Ack, Reject>>) {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (answer, waiting) = oneshot::channel();
@@ -45,7 +45,7 @@ impl Forwards {
         (id, waiting)
     }
 
-    /// An answer came; none: the node stops.
+    /// Delivers a node's response. `None` means that the node is stopping.
     pub fn answered(&self, node: NodeId, id: u64, answer: Option<Result<Ack, Reject>>) {
         let waiting = self.waiting.lock().get_mut(&node).and_then(|waiting| waiting.remove(&id));
         if let (Some(waiting), Some(answer)) = (waiting, answer) {
@@ -53,15 +53,15 @@ impl Forwards {
         }
     }
 
-    /// A connection from or to the node broke: answers may be lost.
+    /// Fails all publishes forwarded to `node` after a connection to or from it broke, since responses may be lost.
     pub fn lost(&self, node: NodeId) {
         let lost = self.waiting.lock().remove(&node);
         drop(lost);
     }
 
-    /// Gives up those that wait for a node in whose place another leads, as far as is known here: at once where the node
-    /// is not heard, as nothing is on its way then. One that stands still keeps its connections, so nothing else would end
-    /// the wait. Forgets those for which nobody waits any more, and whose answer may never come.
+    /// Fails publishes forwarded to a deposed leader: after a grace period, or immediately if the node is not alive. A
+    /// stalled node keeps its connections open, so nothing else would end the wait. Also removes cancelled publishes,
+    /// whose response may never come.
     pub fn leave(
         &self,
         now: Instant,
@@ -114,7 +114,7 @@ mod tests {
         assert_eq!(stays.try_recv(), Err(TryRecvError::Empty));
         forwards.answered(OLD, id, Some(Err(Reject::NotLeader)));
         assert_eq!(stays.try_recv(), Ok(Err(Reject::NotLeader)));
-        // Nothing is on its way from one that is not heard any more.
+        // A node that is not alive has no response in flight, so there is no grace period.
         let (_, mut silent) = forwards.begin(OLD, shard(1));
         forwards.leave(now, leads(Some(OLD)), |_| false);
         assert_eq!(silent.try_recv(), Err(TryRecvError::Empty), "nobody else leads");

@@ -1,11 +1,13 @@
-//! How a node becomes part of its cluster: the first start of all writes the genesis, once; every later one waits for
-//! nothing but its own disk, and a moment for anybody who says that it was removed. A node that is added later waits until an
-//! operator has admitted it, and the leaders of the Raft groups bring it the rest.
+//! Bootstraps a cluster and joins nodes to it.
 //!
-//! A formatted node that has never heard of its cluster greets the others. One that they know by another disk is told so,
-//! and ends. Only when all founders have greeted each other, each saying which disk it has, does the lowest of them
-//! propose the genesis. So one surviving founder prevents a second founding, even when it is unreachable. [`crate::split_brain`]
-//! covers the case that all founders have lost their disks.
+//! The very first start writes the genesis, once. Later starts need only the local disk, plus a brief check that no
+//! peer reports the node as removed. A node added later waits until an operator admits it, and the Raft leaders then
+//! send it the state.
+//!
+//! A formatted node without a catalog greets the others, and exits if they know its ID with another disk. The lowest
+//! founder proposes the genesis only after all founders have exchanged their disk IDs. One surviving founder therefore
+//! prevents a second bootstrap, even while unreachable. [`crate::split_brain`] covers the case that all founders have
+//! lost their disks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,49 +26,47 @@ use tokio::task::JoinSet;
 use crate::split_brain::{existing_member, until_superseded};
 
 const AGAIN_AFTER: Duration = Duration::from_millis(300);
-/// Between two questions that are in no hurry.
+/// Interval between non-urgent checks and retries.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// The lowest of a region's founders founds it within this, where it lives.
+/// How long the other founders of a region wait for the lowest one to bootstrap it.
 const LOWEST_WITHIN: Duration = Duration::from_secs(5);
 const STANDING_WITHIN: Duration = Duration::from_secs(2);
-/// How often a distant node is greeted to learn how far it is.
+/// Maximum number of greetings used to measure the round trip to a node.
 const GREETINGS: usize = 5;
-/// How often a node that cannot join yet repeats why.
+/// How often a node that cannot join yet logs the reason again.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
-/// Who does not answer for so long holds up no start.
+/// How long a starting node waits for peers to report that it was removed.
 const WANTED_WITHIN: Duration = Duration::from_secs(2);
 
-/// What a node is told of its cluster before it starts: what a first start founds, and whom a new node greets.
+/// The configured description of the cluster, used to bootstrap it and to find the nodes to greet.
 pub struct ClusterPlan {
     /// The regions of the genesis.
     pub regions: Vec<RegionRow>,
-    /// The nodes of the first start.
+    /// The nodes that bootstrap the cluster.
     pub founders: Vec<Founder>,
-    /// Whether this node may take part in founding a cluster.
+    /// Whether this node may take part in bootstrapping a cluster.
     pub allow_founding: bool,
-    /// How long the lowest founder listens for an existing cluster before it founds one.
+    /// How long the lowest founder listens for an existing cluster before it bootstraps one.
     pub founding_delay: Duration,
-    /// Replicas of each shard, where this node founds its region's placement.
+    /// Replicas per shard, used if this node bootstraps its region's placement.
     pub replication: u8,
-    /// What the other nodes and what clients dial to reach this node.
+    /// This node's peer address and client address.
     pub own_addresses: (String, String),
-    /// The command by which an operator admits this node, or tells of its addresses.
+    /// The command with which an operator admits this node or updates its addresses.
     pub admission: String,
-    /// Whether leaders can be elected over lines of this round trip; if not, how far that is and what to do.
+    /// Checks that leaders can be elected with a given round-trip time. The error states the delay and the remedy.
     pub check_round_trip: Box<dyn Fn(Duration) -> Result<(), String> + Send + Sync>,
 }
 
-/// A node of the first start.
+/// One of the nodes that bootstrap the cluster.
 #[derive(Clone, Debug)]
 pub struct Founder {
-    /// Its number.
     pub id: NodeId,
-    /// Its region.
     pub region: RegionId,
-    /// What the other nodes dial, as `http://host:port`.
+    /// The address that other nodes dial, as `http://host:port`.
     pub peer_address: String,
-    /// What clients dial.
+    /// The address that clients dial.
     pub client_address: String,
 }
 
@@ -76,18 +76,16 @@ impl ClusterPlan {
     }
 }
 
-/// Why a node is not let into its cluster.
+/// The reason why a node cannot join or stay in its cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum FoundingError {
-    /// A peer refuses it.
+    /// A peer rejected this node.
     #[error("node {peer} rejected this node: {error}")]
     Refused {
-        /// Which peer.
         peer: NodeId,
-        /// Why.
         error: ApiError,
     },
-    /// The catalog knows this node's id by another disk, or not at all.
+    /// The catalog disagrees with this node's disk or configured regions.
     #[error("{0}")]
     NotThisNode(String),
     /// This node was removed.
@@ -95,25 +93,24 @@ pub enum FoundingError {
         "node {0} was permanently removed; choose a new node id, and format an empty directory with `meridian format`"
     )]
     Removed(NodeId),
-    /// This node's cluster was founded while an earlier one with the same UUID still existed.
+    /// This node's cluster was bootstrapped while an earlier one with the same UUID still existed.
     #[error(
         "split brain: node {0} belongs to an earlier cluster with the same UUID, so this node stops \
          serving. Events that this node acknowledged are not in the earlier cluster; see \"A founder \
          lost its disk\" in docs/operate/nodes.md"
     )]
     Superseded(NodeId),
-    /// No leader could be elected over such a line.
+    /// The round trip to a peer is too long for leader election.
     #[error("node {peer} is {why}")]
     TooFar {
-        /// Which node.
         peer: NodeId,
-        /// How far, and what to do.
+        /// The measured delay and the remedy.
         why: String,
     },
 }
 
 impl FoundingError {
-    /// Whether the cluster has removed this node: no later start will change that.
+    /// Whether the cluster has permanently removed this node.
     pub fn is_removal(&self) -> bool {
         match self {
             Self::Removed(_) => true,
@@ -123,7 +120,7 @@ impl FoundingError {
     }
 }
 
-/// Why a node that has no catalog must not take part in a founding, if there is a reason.
+/// Returns the reason, if any, why a node without a catalog must not help to bootstrap a cluster.
 fn founding_veto(
     cluster: ClusterUuid,
     allow_founding: bool,
@@ -137,12 +134,12 @@ fn founding_veto(
     }
 }
 
-/// What the catalog knows against a peer.
+/// Builds the check that validates a peer against the catalog.
 pub fn vetting(catalog: CatalogHandle, allow_founding: bool) -> Vetting {
     Arc::new(move |peer: &PeerHello| {
         let state = catalog.state();
         if state.cluster().is_none() {
-            // Not founded: founders greet each other, and the genesis says which disks are meant.
+            // Before the bootstrap, founders accept each other. The genesis then records their disks.
             return founding_veto(peer.identity.cluster, allow_founding, &catalog).map_or(Ok(()), |veto| {
                 Err(ApiError::new(
                     Reason::NotReady,
@@ -177,11 +174,12 @@ pub fn vetting(catalog: CatalogHandle, allow_founding: bool) -> Vetting {
     })
 }
 
-/// Waits until this node is part of a founded cluster; founds it where that is this node's part. `report` is told what the node waits
-/// for. Unauthenticated callers see that text, so it has no addresses or paths; the log has those.
+/// Waits until this node belongs to a bootstrapped cluster, and bootstraps it if this node is the lowest founder.
+/// `report` receives what the node is waiting for. Unauthenticated callers see that text, so addresses and paths go
+/// only to the log.
 ///
 /// # Errors
-/// [`FoundingError`]: this node will never be let in as it is.
+/// [`BootstrapError`] if this node can never join as it is.
 pub async fn join_cluster(
     plan: &ClusterPlan,
     me: &NodeIdentity,
@@ -208,11 +206,11 @@ pub async fn join_cluster(
         if state.is_removed(me.node) {
             return Err(FoundingError::Removed(me.node));
         }
-        // A new node gets the catalog from its first entry on: for a moment it knows the cluster, and not yet itself.
+        // A new node replays the catalog from the start, so it briefly knows the cluster but not itself.
         if state.node(me.node).is_some() {
             break state;
         }
-        // Read before the greetings, so that the other founders answer after the whole delay.
+        // Read before the greetings, so that the other founders respond after the whole delay.
         let has_listened = began.elapsed() >= plan.founding_delay;
         let met = meet(plan, me, peers).await?;
         let may_found = is_founder && state.cluster().is_none();
@@ -280,7 +278,7 @@ pub async fn join_cluster(
         if let Some(message) = waiting.filter(|message| is_due(message)) {
             tracing::info!("{message}");
         }
-        // Told by the catalog as soon as it arrives.
+        // Wake up early if the catalog arrives.
         let _ = tokio::time::timeout(AGAIN_AFTER, changed.changed()).await;
     };
     check_regions(plan, &state)?;
@@ -308,9 +306,9 @@ pub async fn join_cluster(
     }
 }
 
-/// Before a node that knows its cluster serves: nobody who answers soon says that it was removed while it was down. Nodes that
-/// were given up with their region are a majority to each other; what they acknowledged would be nobody's. Twice in a row,
-/// as in [`until_removed`]: until then it answers in the Raft groups, and has no shards.
+/// Checks before serving that no peer reports this node as removed while it was down. Nodes removed together with their
+/// region still form a majority, and writes they acknowledged would be lost. As in [`until_removed`], two reports are
+/// needed; until then the node takes part in the Raft groups but has no shards.
 async fn still_wanted(
     me: &NodeIdentity,
     catalog: &CatalogHandle,
@@ -337,7 +335,7 @@ async fn still_wanted(
         };
         match tokio::time::timeout(WANTED_WITHIN, refused).await.ok().flatten() {
             None if !told => return Ok(()),
-            // Who was removed once is for ever; only, nobody was there to say it again.
+            // Removal is permanent, so keep waiting for a peer to confirm it.
             None => {}
             Some(error) if told => return Err(error),
             Some(error) => {
@@ -349,13 +347,13 @@ async fn still_wanted(
     }
 }
 
-/// How far the greetings are.
+/// The result of greeting the other founders.
 enum Met {
-    /// A founded cluster does not know this node.
+    /// The cluster exists and does not know this node.
     Unknown,
-    /// All founders have greeted back, from these disks.
+    /// All founders responded, with these disks.
     All(BTreeMap<NodeId, DiskUuid>),
-    /// These have not: each with its address and the reason.
+    /// These founders did not respond. Each value gives the address and the reason.
     Missing(BTreeMap<NodeId, String>),
 }
 
@@ -386,8 +384,8 @@ async fn meet(
     })
 }
 
-/// Whether leaders can be elected over the lines to the others. A line is as long as its quickest answer: the first one also
-/// makes the connection, and a busy machine answers late.
+/// Checks that the round trip to each other founder allows leader election. Uses the fastest sample, because the first
+/// includes connecting and a busy machine responds late.
 async fn check_distances(
     plan: &ClusterPlan,
     me: &NodeIdentity,
@@ -397,7 +395,7 @@ async fn check_distances(
         let mut apart = Duration::MAX;
         for _ in 0..GREETINGS {
             let asked = Instant::now();
-            // One that is gone again says nothing of its distance.
+            // A failed greeting says nothing about the round trip, so let the check pass.
             if greet(me, peers, peer).await.is_err() {
                 apart = Duration::ZERO;
             }
@@ -411,7 +409,7 @@ async fn check_distances(
     Ok(())
 }
 
-/// Waits until this node must stop for good: it was removed, or its cluster turns out to be a second founding.
+/// Waits until this node must stop permanently, because it was removed or its cluster duplicates an earlier one.
 pub async fn until_excluded(
     me: &NodeIdentity,
     catalog: &CatalogHandle,
@@ -423,8 +421,8 @@ pub async fn until_excluded(
     }
 }
 
-/// Waits until another node says that this one was removed for ever. It may have been while it was down, and then nobody
-/// tells it unasked. Twice in a row: who goes is needed a moment longer, where Raft needs its voice to do without it.
+/// Polls peers until two responses say that this node was removed, which may have happened while it was down. Waiting
+/// for the second keeps the node up while Raft may still need its vote for the removal.
 async fn until_removed(
     me: &NodeIdentity,
     catalog: &CatalogHandle,
@@ -444,14 +442,14 @@ async fn until_removed(
                 }
                 true
             }
-            // Another that was removed with it says nothing against it; who was removed once is for ever.
+            // Removal is permanent, and a peer that was removed too would not report it.
             _ => told,
         };
     }
 }
 
-/// Tells the catalog which commands this build knows, where it is known by another: after an upgrade, or because whoever
-/// admitted it could not say.
+/// Updates this node's feature level in the catalog if it differs from this build's, as after an upgrade or an
+/// admission that did not know it.
 pub async fn report_feature_level(me: NodeId, catalog: CatalogHandle, clock: Arc<dyn Clock>) {
     loop {
         let Some(known) = catalog.state().node(me).cloned() else { return };
@@ -471,11 +469,11 @@ pub async fn report_feature_level(me: NodeId, catalog: CatalogHandle, clock: Arc
     }
 }
 
-/// Waits until this region's placement is founded; founds it where that is this node's part: that of the lowest of the region's
-/// founders that answers. Founding is the same whoever does it, and may be done by two at once: it names the same voters.
+/// Waits until this region's placement is bootstrapped, and bootstraps it if this node is the region's lowest reachable
+/// founder. Two founders may do so concurrently, because they name the same voters.
 ///
 /// # Errors
-/// [`FoundingError`]: this node will never be let in as it is.
+/// [`BootstrapError`] if this node can never join as it is.
 pub async fn join_region(
     plan: &ClusterPlan,
     me: &NodeIdentity,
@@ -495,7 +493,7 @@ pub async fn join_region(
         let nodes = founders(&state, region);
         let is_founder = nodes.iter().any(|node| node.node == me.node);
         let is_lowest = is_founder && nodes.iter().all(|node| node.node >= me.node);
-        // The lowest has its time; who begins later than the others may find them founded.
+        // The lowest founder gets a head start. One that starts late may find the group bootstrapped.
         let mut founds = is_lowest;
         if is_founder && !is_lowest && began.elapsed() >= LOWEST_WITHIN {
             let of_it = || state.nodes().filter(|node| node.region == region.id && node.id != me.node);
@@ -515,11 +513,12 @@ pub async fn join_region(
     Ok(())
 }
 
-/// Who founds a region's placement; nobody where one of them is gone, for then others have founded it before.
+/// Returns the founders of a region's placement. Empty if one was removed, which implies that the group was
+/// bootstrapped earlier.
 fn founders(state: &Catalog, region: &RegionRow) -> Vec<Join> {
     let nodes: Vec<Join> = state
         .nodes()
-        // Those that were added since join a region that is founded.
+        // Nodes added later join a region that is already bootstrapped.
         .filter(|node| match &region.founders[..] {
             [] => node.region == region.id && !node.added,
             founders => founders.contains(&node.id),
@@ -534,7 +533,8 @@ fn founders(state: &Catalog, region: &RegionRow) -> Vec<Join> {
     if region.founders.len() > nodes.len() { Vec::new() } else { nodes }
 }
 
-/// Whether a founder that is not the lowest founds: none below it answers, and nobody who does knows of a group.
+/// Whether a founder other than the lowest should bootstrap: no lower founder responds, and no responding node knows of
+/// a group.
 fn is_my_turn(me: NodeId, founders: &[Join], standings: &BTreeMap<NodeId, Option<Standing>>) -> bool {
     let answer = |node: &NodeId| standings.get(node).is_some_and(Option::is_some);
     let lower = founders.iter().map(|founder| founder.node).filter(|node| *node < me);
@@ -542,7 +542,7 @@ fn is_my_turn(me: NodeId, founders: &[Join], standings: &BTreeMap<NodeId, Option
     !is_founded && !lower.into_iter().any(|node| answer(&node))
 }
 
-/// What the file says of the regions is what the cluster was founded with: what differs would be ignored otherwise.
+/// Checks that the configured regions match those of the bootstrap. A difference would otherwise be silently ignored.
 fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), FoundingError> {
     let founded: BTreeMap<_, _> =
         state.regions().map(|region| (region.id, (region.name.clone(), region.shards))).collect();
@@ -595,7 +595,7 @@ async fn found(
     }
 }
 
-/// What does not become better by asking again; but for [`Reason::NodeUnknown`], which an operator can change.
+/// Whether retrying cannot fix a rejection. [`Reason::NodeUnknown`] is included, although an operator can fix it.
 fn is_final(reason: Reason) -> bool {
     use Reason::{NodeRemoved, NodeUnknown, PeerRefused, VersionUnsupported};
     matches!(reason, PeerRefused | NodeUnknown | NodeRemoved | VersionUnsupported)

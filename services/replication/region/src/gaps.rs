@@ -1,7 +1,8 @@
-//! The events that this region went on without: each of its nodes keeps the whole list, and tells the others.
+//! Records the ranges of events that this region has skipped. Every node stores the whole list and shares it with the
+//! others.
 //!
-//! In: gaps that a copy found here, or another node tells of. Out: the list, also to a file, so that it outlives nodes and their indexes. Must
-//! never lose one that was told, other than by [`GapBoard::forget`].
+//! The list is saved to a file, so that it outlives restarts and index rebuilds. Only [`GapRegistry::remove_expired`]
+//! removes a gap.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -10,17 +11,18 @@ use meridian_types::{Lane, Offset, RegionName, Timestamp};
 use meridian_wire::{Message as _, v1};
 use parking_lot::Mutex;
 
-/// Puts the list where [`GapBoard::open`] is given it from after the next start. Blocks.
+/// Persists the encoded list, to be passed to [`GapRegistry::open`] at the next start. Blocks.
 pub type SaveGaps = Box<dyn Fn(&[u8]) + Send + Sync>;
 
-/// Why the region lacks events.
+/// The reason why the region lacks events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// It never got them.
+    /// The region never received the events.
     Unread,
-    /// A disk was full. A disk may be so for years, so each period has a gap of its own, which expires by itself.
+    /// The events were dropped because a disk was full. That may last for years, so each period has its own gap, which
+    /// expires independently.
     DroppedEarly {
-        /// The bus received none of the events before this.
+        /// The start of the period. None of the events was received earlier.
         period: Timestamp,
     },
 }
@@ -28,19 +30,17 @@ pub enum Cause {
 /// Offsets of a lane that the region lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gap {
-    /// Of which lane.
     pub lane: Lane,
-    /// The first that is missing.
+    /// The first missing offset.
     pub first: Offset,
-    /// The one after the last.
+    /// The offset after the last missing one.
     pub next: Offset,
-    /// When the region went on without them.
+    /// When the region skipped the events.
     pub since: Timestamp,
-    /// When the bus received the last of them.
+    /// When the bus received the last missing event.
     pub newest: Timestamp,
-    /// Regions that could not be asked for them.
+    /// Regions that could not be asked for the events.
     pub unasked: Vec<RegionName>,
-    /// Why they are missing.
     pub cause: Cause,
 }
 
@@ -50,7 +50,7 @@ impl Gap {
         self.next.0.saturating_sub(self.first.0)
     }
 
-    /// The bus received none of the events before this.
+    /// Returns a lower bound on when the bus received the missing events.
     pub fn oldest(&self) -> Timestamp {
         match self.cause {
             Cause::Unread => Timestamp(0),
@@ -58,7 +58,7 @@ impl Gap {
         }
     }
 
-    /// As nodes and callers are told of it.
+    /// Encodes the gap for peers and API clients.
     pub fn to_wire(&self) -> v1::RegionGap {
         v1::RegionGap {
             lane: Some(self.lane.into()),
@@ -73,7 +73,7 @@ impl Gap {
         }
     }
 
-    /// None: it names no lane, or nothing is missing.
+    /// Decodes a gap. Returns `None` if it has no lane or an empty range.
     fn from_wire(gap: &v1::RegionGap) -> Option<Self> {
         let lane = Lane::try_from(gap.lane.as_ref()?).ok()?;
         let unasked = gap.unasked.iter().filter_map(|name| RegionName::new(name.as_str()).ok()).collect();
@@ -84,11 +84,11 @@ impl Gap {
         (first < next).then_some(Self { lane, first, next, since, newest, unasked, cause })
     }
 
-    /// Takes in one of the same lane that overlaps it, or follows it.
+    /// Absorbs an overlapping or adjacent gap of the same lane.
     fn join(&mut self, other: Self) {
         self.first = self.first.min(other.first);
         self.next = self.next.max(other.next);
-        // Of a disk that goes on dropping, the last time counts.
+        // For a full disk that keeps dropping events, the latest time counts.
         let is_unread = self.cause == Cause::Unread;
         self.since = if is_unread { self.since.min(other.since) } else { self.since.max(other.since) };
         self.newest = self.newest.max(other.newest);
@@ -98,7 +98,7 @@ impl Gap {
     }
 }
 
-/// See the module.
+/// This node's list of the region's gaps.
 #[derive(Default)]
 pub struct GapBoard {
     gaps: Mutex<BTreeMap<(Lane, Offset), Gap>>,
@@ -106,7 +106,7 @@ pub struct GapBoard {
 }
 
 impl GapBoard {
-    /// Takes up what was saved, and saves from now on. Only the first word counts.
+    /// Loads the saved list and persists later changes with `save`. Only the first `save` callback is used.
     pub fn open(&self, saved: &[u8], save: SaveGaps) {
         let saved = v1::RegionGaps::decode(saved).unwrap_or_else(|error| {
             tracing::error!(%error, "failed to read the region's list of gaps; starting with an empty list");
@@ -116,12 +116,12 @@ impl GapBoard {
         self.add(of_wire(&saved));
         let known = self.gaps.lock();
         if known.len() > saved.gaps.len() {
-            // Others were quicker to tell.
+            // Peers reported gaps before the list was loaded.
             self.save(&known);
         }
     }
 
-    /// Adds some; whether any was news. Blocks until they are saved.
+    /// Adds gaps and returns whether the list changed. Blocks until it is saved.
     pub fn add(&self, gaps: Vec<Gap>) -> bool {
         let mut known = self.gaps.lock();
         let before = known.clone();
@@ -145,7 +145,7 @@ impl GapBoard {
         is_news
     }
 
-    /// Forgets those that nobody has to know of any more. Blocks.
+    /// Removes the gaps for which `is_expired` is true. Blocks until the list is saved.
     pub fn forget(&self, is_over: impl Fn(&Gap) -> bool) {
         let mut known = self.gaps.lock();
         let before = known.len();
@@ -155,7 +155,7 @@ impl GapBoard {
         }
     }
 
-    /// All of them, by lane.
+    /// Returns all gaps, ordered by lane.
     pub fn all(&self) -> Vec<Gap> {
         self.gaps.lock().values().cloned().collect()
     }
@@ -167,12 +167,12 @@ impl GapBoard {
     }
 }
 
-/// What a node tells of some.
+/// Encodes gaps for peers and for the file.
 pub(crate) fn to_wire<'a>(gaps: impl IntoIterator<Item = &'a Gap>) -> v1::RegionGaps {
     v1::RegionGaps { gaps: gaps.into_iter().map(Gap::to_wire).collect() }
 }
 
-/// What a node was told. What cannot be read says nothing.
+/// Decodes a list of gaps, skipping invalid entries.
 pub(crate) fn of_wire(told: &v1::RegionGaps) -> Vec<Gap> {
     told.gaps.iter().filter_map(Gap::from_wire).collect()
 }

@@ -1,9 +1,10 @@
-//! Which incarnation of its region a process writes as: the one that it finds as it starts. A later one is another process's.
+//! Detects that a region was restored. A process writes only as the incarnation that it found at startup, so a later
+//! one needs a restart.
 
 use meridian_metadata::CatalogHandle;
 use meridian_types::{Origin, RegionName};
 
-/// Waits until the region writes as another than `home`; gives that one.
+/// Waits until the region's origin differs from `home`, and returns the new origin.
 pub async fn until_restored(catalog: &CatalogHandle, region: &RegionName, home: Origin) -> Origin {
     let mut changed = catalog.changed();
     loop {

@@ -1,11 +1,11 @@
-//! What a region's agent is told, and what it asks of the catalog.
+//! The events that a region's agent receives, and its interface to the catalog.
 
 use std::collections::BTreeMap;
 
 use meridian_metadata::driver::{FenceAnswer, Heartbeat};
 use meridian_types::{Boot, NodeId, Seq, ShardId};
 
-/// What the agent is told.
+/// An event sent to the region's agent.
 #[derive(Debug)]
 pub(crate) enum Event {
     Heard(Heartbeat),
@@ -15,22 +15,22 @@ pub(crate) enum Event {
         answers: Vec<FenceAnswer>,
     },
     Suspect(NodeId),
-    /// A proposal was ordered, or not.
+    /// A placement proposal finished, with `true` if it was committed.
     Proposed(bool),
 }
 
-/// What the catalog says of a region's shards, as it is known now.
+/// The catalog's current information on a region's shards.
 pub trait Shards: Send + Sync + 'static {
-    /// Those that the region shall have.
+    /// Returns the shards that the region should have.
     fn wanted(&self) -> Vec<ShardId>;
 
-    /// The same shard of earlier incarnations, and how much of each the region must hold again before this one takes publishes:
-    /// a retry of what was acknowledged then is to be found.
+    /// Returns this shard's earlier incarnations, with the seq that the region must recover of each before accepting
+    /// publishes. Retries of batches acknowledged back then can then be deduplicated.
     fn held_before(&self, shard: ShardId) -> Vec<(ShardId, Seq)>;
 
-    /// How many changes of the catalog this node has applied.
+    /// Returns the number of catalog changes that this node has applied.
     fn revision(&self) -> u64;
 
-    /// Who of this region held something of a past shard when it was restored, and how far.
+    /// Returns, for each past shard, the nodes of this region that held part of it at the restore, and up to which seq.
     fn holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>>;
 }

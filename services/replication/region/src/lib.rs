@@ -1,9 +1,8 @@
-//! The nodes of a region among themselves (docs/internals/replication.md): the replicas of a shard talk, placement is driven,
-//! a publish that meets the wrong node finds the leader.
+//! Coordinates the nodes of one region (docs/internals/replication.md): carries replica traffic, drives placement and
+//! forwards publishes to shard leaders.
 //!
-//! Flows in: words of the region's other nodes, the placement group's state, what the shards want said. Flows out: words,
-//! proposals, elections told to the shards. Must never decide what is appended, committed or acknowledged: that is the
-//! shard's core; nor who leads: that is placement's machine and its driver.
+//! This crate only moves messages, proposals and election results. The shard core decides what is appended, committed
+//! and acknowledged, and the placement state machine and its driver decide who leads.
 
 mod agent;
 mod arrivals;

@@ -1,7 +1,7 @@
-//! What it means for this region that frames were dropped before they came here, or here before their time: which events it misses, and whether it would have kept them.
+//! Turns frames that were dropped before being mirrored here, or dropped early by a full disk, into gaps, and decides
+//! whether this region would have retained them.
 //!
-//! In: checkpoints that links bring, what this region holds, and what the catalog says is kept. Out: gaps, for all nodes of the region. Must never
-//! let a copy go on without a word of what it leaves out.
+//! Gaps are shared with all nodes of the region. A mirror never skips events silently.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,25 +21,25 @@ use parking_lot::Mutex;
 use crate::gaps::{self, Cause, Gap};
 use crate::region::Region;
 
-/// A gap that has no meaning any more stays listed for so long: somebody may ask why readers were told of it.
+/// How long an expired gap stays listed, so that an operator can find out why readers were told of it.
 const LISTED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// What a full disk drops is told apart in so many periods of its stream's retention.
+/// Events dropped by a full disk are grouped into this many periods per retention time.
 const PERIODS: u64 = 16;
 
-/// What a gap means now.
+/// The current significance of a gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// The region would have the events still, had it got them.
+    /// The region would still retain the events if it had them.
     Missed,
-    /// By its own retention it would not keep them any more.
+    /// The region's own retention would have deleted the events by now.
     Expired,
-    /// The stream is gone, or was trimmed behind them, or they have expired for long.
+    /// The stream was deleted or trimmed past the events, or they expired long ago.
     Over,
 }
 
 impl Standing {
-    /// Of a gap in a region.
+    /// Evaluates a gap against the retention of region `home`.
     pub fn of(gap: &Gap, state: &Catalog, home: RegionId, now: Timestamp) -> Self {
         let (own, lane) = (state.keeping(gap.lane.stream, home), gap.lane);
         let trimmed = own.trimmed.as_ref().map_or(Offset::ZERO, |at| at.next(lane.origin, lane.partition));
@@ -49,10 +49,10 @@ impl Standing {
         let is_old = own.age.is_some_and(|age| now.0 >= gap.newest.0.saturating_add(millis(age)));
         let is_listed = now.0 < gap.since.0.saturating_add(millis(LISTED_FOR));
         if gap.cause != Cause::Unread {
-            // When a size would have let them go, nobody knows.
+            // It is unknown when a size limit would have deleted the events.
             return if is_old || own.age.is_none() && !is_listed { Self::Over } else { Self::Missed };
         }
-        // What the origin did not keep was not to be kept here either.
+        // If the origin's retention deleted the events, a retention here that is no longer would have too.
         if is_old || is_within(&own, &state.keeping(lane.stream, lane.origin.region)) {
             if is_listed { Self::Expired } else { Self::Over }
         } else {
@@ -61,7 +61,7 @@ impl Standing {
     }
 }
 
-/// Whether a region keeps no more of a stream than another one that does not keep all of it.
+/// Whether `other` has a retention limit and `retention` is at least as strict.
 fn is_within(own: &Keeping, other: &Keeping) -> bool {
     let has_bound = other.age.is_some() || other.bytes.is_some();
     has_bound
@@ -69,7 +69,7 @@ fn is_within(own: &Keeping, other: &Keeping) -> bool {
         && own.bytes.unwrap_or(u64::MAX) <= other.bytes.unwrap_or(u64::MAX)
 }
 
-/// When the period began in which an event was received, of a stream that is kept for so long.
+/// Returns the start of the period that contains `received`, for a stream retained for `age`.
 fn period(received: Timestamp, age: Option<Duration>) -> Timestamp {
     Timestamp(age.map_or(0, |age| received.0 - received.0 % (millis(age) / PERIODS).max(1)))
 }
@@ -78,24 +78,21 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What this region's links ask, and tell, where frames were dropped.
+/// Decides for this region's links whether dropped frames are needed, and records the resulting gaps.
 pub struct MissedEvents {
-    /// The region.
     region: Region,
-    /// What is kept of each stream.
+    /// Provides each stream's retention.
     catalog: CatalogHandle,
-    /// The time.
     clock: Arc<dyn Clock>,
     begun: Mutex<HashMap<ShardId, Timestamp>>,
 }
 
 impl MissedEvents {
-    /// For a region's links.
     pub fn new(region: Region, catalog: CatalogHandle, clock: Arc<dyn Clock>) -> Self {
         Self { region, catalog, clock, begun: Mutex::default() }
     }
 
-    /// The lanes of a run whose events this region has not.
+    /// Returns a gap for each lane of `run` whose events this region lacks.
     fn missed_of(
         reader: &Reader,
         shard: ShardId,
@@ -122,7 +119,8 @@ impl MissedEvents {
         Ok(gaps)
     }
 
-    /// What a run means for this region: what is missed of it with its standing, and when the copy was begun, if that was in this process's life.
+    /// Returns the gaps that skipping `run` causes, with their status, and when the mirror started if that was in this
+    /// process.
     async fn look(&self, shard: ShardId, run: Dropped) -> (Vec<(Gap, Standing)>, Option<Timestamp>) {
         let Some(host) = self.region.0.host.get() else { return (Vec::new(), None) };
         let (reader, now, home) = (host.reader(), self.clock.now(), host.home().region);
@@ -140,7 +138,7 @@ impl MissedEvents {
                 tracing::error!(%shard, %error, "cannot determine which of the shard's events this region has missed");
                 Vec::new()
             }
-            // The node ends.
+            // The node is shutting down.
             Err(_) => Vec::new(),
         };
         let state = self.catalog.state();
@@ -153,7 +151,7 @@ impl MissedEvents {
 
     async fn note(&self, shard: ShardId, run: Dropped, unasked: Vec<RegionName>) {
         let (mut missed, begun) = self.look(shard, run).await;
-        // What was there before the copy was is no gap in it.
+        // Events that predate the mirror do not count as a gap.
         missed.retain(|(gap, _)| begun.is_none_or(|begun| gap.newest >= begun));
         if missed.is_empty() {
             return;
@@ -164,7 +162,7 @@ impl MissedEvents {
         self.list(gaps).await;
     }
 
-    /// Lists what a full disk has dropped.
+    /// Records gaps for events that were dropped because a disk was full.
     pub async fn dropped_early(&self, dropped: Vec<EarlyDrop>) {
         let Some(home) = self.region.0.home() else { return };
         let (state, since) = (self.catalog.state(), self.clock.now());
@@ -176,7 +174,7 @@ impl MissedEvents {
         self.list(dropped.into_iter().map(gap).collect()).await;
     }
 
-    /// Has all nodes of the region know of gaps.
+    /// Stores gaps locally and broadcasts them to the region's other nodes.
     async fn list(&self, gaps: Vec<Gap>) {
         let (region, state, now) = (self.region.clone(), self.catalog.state(), self.clock.now());
         region.0.say_all(&Word::Gaps(gaps::to_wire(&gaps)));
@@ -195,7 +193,7 @@ impl DroppedFrames for MissedEvents {
     fn are_missed(&self, shard: ShardId, run: Dropped) -> BoxFuture<'_, bool> {
         async move {
             let (missed, begun) = self.look(shard, run).await;
-            // Who was away gets what its readers wait for; who is new, what it is to keep.
+            // An existing mirror fetches everything its readers wait for. A new one fetches only what it would retain.
             let is_waited_for = |gap: &Gap| begun.is_none_or(|begun| gap.newest >= begun);
             missed.iter().any(|(gap, standing)| *standing == Standing::Missed || is_waited_for(gap))
         }

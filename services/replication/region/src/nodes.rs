@@ -1,5 +1,5 @@
-//! The region's nodes, as the catalog admits them and as placement removes them: executes what placement says is due, while
-//! this node leads that group.
+//! Joins, drains and removes the region's nodes as the catalog and placement require, while this node leads the
+//! placement group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,13 +12,12 @@ use meridian_metadata::reconcile::due_changes;
 use meridian_metadata::{CatalogHandle, PlacementHandle, WantedNodes};
 use meridian_types::{Clock, NodeId, RegionName};
 
-/// Between two looks.
 const LOOK: Duration = Duration::from_millis(200);
 const PROPOSE_WITHIN: Duration = Duration::from_secs(5);
 const TOO_OLD: &str = "a new node must run release 0.3.0 or later, because this region has skipped a transaction; upgrade the \
  node to let it join";
 
-/// Keeps a region's placement and its group's members what the catalog and placement say, for ever.
+/// Continuously aligns the region's placement and its Raft members with the catalog.
 pub async fn keep_nodes(
     region: RegionName,
     placement: PlacementHandle,
@@ -32,8 +31,7 @@ pub async fn keep_nodes(
     );
 }
 
-/// The nodes that the group should have. One that placement knows is not dropped because this node's copy of the catalog is
-/// behind.
+/// Returns the nodes that the group should have. A node known to placement is retained even if the local catalog lags.
 fn wanted(region: RegionName, placement: PlacementHandle, catalog: CatalogHandle) -> WantedNodes {
     Arc::new(move || members(&region, &placement.state(), &catalog.state()))
 }

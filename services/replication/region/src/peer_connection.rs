@@ -1,5 +1,6 @@
-//! The connection to one other node: two streams of words, one for what is short and one for bulk, so that a heartbeat never waits
-//! behind frames. Each is connected again and again for as long as the node is known, and made anew when it is old.
+//! The connection to another node of the region. Control messages and bulk data use separate streams, so that a
+//! heartbeat never waits behind frames. Each stream reconnects for as long as the node is known, and is renewed when it
+//! gets old.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,34 +16,34 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// Words that wait for the connection; of bulk each is up to a batch.
+/// Queue lengths in messages. A bulk message can be as large as a batch.
 const SHORT_QUEUE: usize = 16 * 1024;
 const BULK_QUEUE: usize = 4;
-/// A word holds a chunk of frames, or one as large as a batch.
+/// A message holds a chunk of frames, or a single frame as large as a batch.
 pub(crate) const WORD_BYTES: usize = 32 * 1024 * 1024;
-/// How many streams of words a node has to each other one: one for what is short, one for bulk.
+/// One control stream and one bulk stream.
 pub(crate) const STREAMS: usize = 2;
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// What happens to the connection.
+/// A change in the state of a peer connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerEvent {
-    /// What was said before may be lost; what is said from now on arrives, until it is lost.
+    /// Earlier messages may be lost. Later ones arrive until the connection breaks again.
     Connected,
-    /// It broke, or could not be made.
+    /// The connection broke or could not be established.
     Broken,
 }
 
-/// A connection's queue, and which connection it is.
+/// The send queue of one established connection.
 #[derive(Clone)]
 struct Session {
     number: u64,
     words: mpsc::Sender<v1::Word>,
 }
 
-/// One of the two streams.
+/// A control or bulk stream that reconnects automatically.
 pub(crate) struct MessageStream {
     session: watch::Receiver<Option<Session>>,
     task: JoinHandle<()>,
@@ -54,7 +55,7 @@ impl Drop for MessageStream {
     }
 }
 
-/// How both are made.
+/// The dependencies for opening streams to peers.
 #[derive(Clone)]
 pub(crate) struct Connector {
     pub me: NodeIdentity,
@@ -63,7 +64,7 @@ pub(crate) struct Connector {
     pub events: Arc<dyn Fn(NodeId, PeerEvent) + Send + Sync>,
 }
 
-/// The connection to a node.
+/// The control and bulk streams to one node.
 pub(crate) struct PeerConnection {
     short: MessageStream,
     bulk: MessageStream,
@@ -77,18 +78,20 @@ impl PeerConnection {
         }
     }
 
-    /// Says something short, or loses it: whoever waits for an answer asks again.
+    /// Sends a control message on a best-effort basis. Senders that need a reply retry.
     pub fn say(&self, word: v1::word::Word) {
         let session = self.short.session.borrow().clone();
         if let Some(session) = session {
-            // A full queue is a node that takes nothing: its connection's keep-alive will end it.
+            // A full queue means that the node is not reading, and keep-alive will close its connection.
             let _ = session.words.try_send(v1::Word { word: Some(word) });
         }
     }
 
-    /// Says something large, once there is room. `session` is the connection that it must be said on, where there was an
-    /// earlier word that must not be missing before it; the first word waits for a connection. The connection's number, or
-    /// none: it is gone, and what was said on it may be lost.
+    /// Sends a bulk message once there is queue space, and returns the generation of the connection used.
+    ///
+    /// If `session` is set, only that generation is used, so that no earlier message is missing before this one.
+    /// Otherwise the call waits for a connection. Returns `None` if the connection is gone and its messages may be
+    /// lost.
     pub async fn say_bulk(&self, word: v1::Word, session: Option<u64>) -> Option<u64> {
         let mut watch = self.bulk.session.clone();
         let current = match session {
@@ -99,7 +102,7 @@ impl PeerConnection {
         Some(current.number)
     }
 
-    /// Whether bulk can be said now.
+    /// Whether the bulk stream is connected.
     pub fn is_connected(&self) -> bool {
         self.bulk.session.borrow().is_some()
     }
@@ -140,8 +143,8 @@ async fn run(connector: Connector, node: NodeId, queue: usize, sessions: watch::
     }
 }
 
-/// Waits until the connection breaks, and says why. One that is old is made anew meanwhile, without a word lost or overtaken: the new one
-/// says nothing before the node has taken all that was said on the old one. So it goes on under the old one's number.
+/// Waits until the connection breaks and returns the reason. Renews an old connection without losing or reordering
+/// messages: the new one sends nothing until the peer has drained the old one, and so retains its generation.
 async fn keep(
     connector: &Connector,
     node: NodeId,
@@ -179,7 +182,7 @@ fn describe_end(ended: Result<Option<v1::Hello>, Status>) -> String {
     ended.map_or_else(|status| status.message().to_owned(), |_| "the connection was closed".to_owned())
 }
 
-/// Connects and greets. What is queued is said once `before` has come, if there is that.
+/// Connects and exchanges `Hello` messages. If `drained` is set, queued messages are held back until it fires.
 async fn open(
     connector: &Connector,
     node: NodeId,
@@ -205,7 +208,7 @@ async fn greet(
         if let Some(before) = before
             && before.await.is_err()
         {
-            // The old connection did not end in order, and this one is given up too.
+            // The old connection did not close cleanly, so this one is abandoned too.
             std::future::pending::<()>().await;
         }
         None

@@ -1,4 +1,5 @@
-//! Whether the region's other nodes are there, as far as this one can know: who was never heard is not dead for that.
+//! Classifies the region's other nodes as live, dead or joining. A node that has never sent a heartbeat is not
+//! necessarily dead.
 
 use std::time::Duration;
 
@@ -6,34 +7,34 @@ use meridian_types::NodeId;
 
 use crate::region::Region;
 
-/// Nodes find each other within this after one of them has started.
+/// Nodes connect to each other within this time after one of them starts.
 const FOUND_WITHIN: Duration = Duration::from_secs(4);
 
-/// How a node of the region is.
+/// The liveness of a node of the region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// It was heard lately.
+    /// The node sent a heartbeat recently.
     Live,
-    /// It was there, and is silent.
+    /// The node is a member and its heartbeats are overdue.
     Dead,
-    /// It is on its way in: it runs and does not take part yet, or takes part and was never heard.
+    /// The node runs but is not a member yet, or is a new member that has not sent a heartbeat.
     Joining,
-    /// It was admitted and has not come.
+    /// The node was admitted but has not connected.
     Absent,
     /// This node has not listened for long enough.
     Unknown,
 }
 
-/// What this node knows of another.
+/// The local observations from which a peer's [`Presence`] is derived.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Known {
-    /// Placement counts it in.
+    /// Whether the peer is a member in placement.
     pub is_placed: bool,
-    /// It was counted in while this node listened.
+    /// Whether the peer became a member after this node started listening.
     pub came: bool,
-    /// For how long it has been silent; none: it was never heard.
+    /// Time since the peer's last heartbeat, or `None` if there has been none.
     pub silent: Option<Duration>,
-    /// For how long this node has listened.
+    /// How long this node has been listening for heartbeats.
     pub listened: Duration,
 }
 
@@ -53,7 +54,7 @@ impl Known {
 }
 
 impl Region {
-    /// How a node of this region is.
+    /// Returns the liveness of a node of this region.
     pub fn presence(&self, node: NodeId) -> Presence {
         if node == self.0.me.node {
             return Presence::Live;

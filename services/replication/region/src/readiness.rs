@@ -1,4 +1,4 @@
-//! When a node that has started may take requests.
+//! Decides when a starting node is ready for requests.
 
 use std::time::Duration;
 
@@ -7,12 +7,11 @@ use meridian_shard::ShardHost;
 
 use crate::region::Region;
 
-/// How often it is looked where the shards are placed.
 const LOOK: Duration = Duration::from_millis(50);
 
 impl Region {
-    /// Waits until every shard at home has a place, and each that has one here leads, or follows, or is known to be damaged. A member
-    /// that follows is to have all that was acknowledged while it was away: readers here would be told that they have read to
+    /// Waits until each of the region's own shards is placed elsewhere, or its local replica leads, follows or is known
+    /// to be damaged. A following member must first catch up, or readers would wrongly be told that they have reached
     /// the end.
     pub async fn until_ready(&self, host: &ShardHost) {
         let home = host.all().into_iter().filter(|shard| shard.id.origin == host.home());

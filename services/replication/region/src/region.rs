@@ -1,4 +1,4 @@
-//! What the parts of a region's shell share, and what the rest of the node uses of it.
+//! The `Region` handle: state shared by this crate's tasks, and the interface that the rest of the node uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
@@ -27,38 +27,36 @@ use crate::gaps::{self, GapBoard};
 use crate::inputs::{Event, Shards};
 use crate::peer_connection::{Connector, PeerConnection, PeerEvent};
 
-/// A node is sent no publishes once it has missed so many heartbeats: it may stand still, and so would they.
+/// Publishes are not forwarded to a node that has missed this many heartbeats, since it may be stalled.
 const MISSED_BEATS: u32 = 4;
-/// In one word.
 const GAPS_AT_ONCE: usize = 1000;
 
-/// How a region's nodes treat each other.
+/// Settings for communication among a region's nodes.
 #[derive(Clone, Debug)]
 pub struct RegionConfig {
-    /// How often a node says that it is there.
     pub heartbeat: Duration,
-    /// A node that was not heard for so long is dead.
+    /// A node without a heartbeat for this long counts as dead.
     pub dead_after: Duration,
-    /// A replica on a node that is dead for longer is made elsewhere.
+    /// The replicas of a node that is dead for longer than this are recreated elsewhere.
     pub grace: Duration,
     /// Bytes of frames that other nodes may push ahead of what is stored here.
     pub replication_bytes: u64,
-    /// Where Kafka's clients reach this node, as `host:port`; none: nowhere.
+    /// The `host:port` at which Kafka clients reach this node, or `None` if it does not serve them.
     pub kafka: Option<String>,
 }
 
-/// Where a shard's publishes go.
+/// The destination of a shard's publishes.
 #[derive(Clone)]
 pub enum Route {
-    /// This node leads it.
+    /// This node leads the shard.
     Here(ShardHandle),
-    /// That node leads it, as far as is known here.
+    /// Another node is believed to lead the shard.
     There(NodeId),
-    /// Nobody leads it, as far as is known here: an election is under way.
+    /// No usable leader is known, typically during an election.
     Nowhere,
 }
 
-/// The nodes of this region. Cheap to clone.
+/// A handle to this node's view of its region. Cheap to clone.
 #[derive(Clone)]
 pub struct Region(pub(crate) Arc<Inner>);
 
@@ -73,7 +71,7 @@ pub(crate) struct Inner {
     pub gaps: GapBoard,
     pub shards: Arc<dyn Shards>,
     pub host: OnceLock<Arc<ShardHost>>,
-    /// They ask this region where shards are, and so would keep each other.
+    /// Weak, because the links hold this region to look up shard placement.
     pub links: OnceLock<Weak<Links>>,
     pub forwards: Forwards,
     pub events: mpsc::UnboundedSender<Event>,
@@ -84,11 +82,11 @@ pub(crate) struct Inner {
     heard: RwLock<BTreeMap<NodeId, Heard>>,
     pub heard_over: OpenStreams,
     pub arrivals: Mutex<Arrivals>,
-    /// Damaged shards for which placement is being asked.
+    /// Damaged shards for which a task is already querying placement.
     pub asking: Mutex<BTreeSet<ShardId>>,
 }
 
-/// Over how many streams each other node speaks.
+/// Counts the open inbound streams of each peer.
 #[derive(Default)]
 pub(crate) struct OpenStreams(Mutex<BTreeMap<NodeId, usize>>);
 
@@ -97,7 +95,7 @@ impl OpenStreams {
         *self.0.lock().entry(node).or_default() += 1;
     }
 
-    /// How many others there are.
+    /// Records a closed stream and returns how many remain.
     pub fn end(&self, node: NodeId) -> usize {
         let mut open = self.0.lock();
         let count = open.entry(node).or_default();
@@ -106,21 +104,21 @@ impl OpenStreams {
     }
 }
 
-/// What a node last said of itself.
+/// A peer's status from its last heartbeat.
 pub(crate) struct Heard {
     pub at: Instant,
     pub full: bool,
-    /// How many changes of the catalog it has applied; none: an older version does not say.
+    /// The number of catalog changes that the peer has applied. `None` from older versions.
     pub catalog: Option<u64>,
-    /// The regions whose events its links bring as they come.
+    /// The regions that the peer's links mirror without a backlog.
     pub abreast: BTreeSet<RegionName>,
-    /// As in [`RegionConfig::kafka`].
+    /// See [`RegionConfig::kafka_address`].
     pub kafka: Option<String>,
 }
 
 impl Region {
-    /// The region of `me`, and what its agent is to hear. Nothing is dialled before that runs, and nothing is answered before
-    /// [`Region::set_host`].
+    /// Creates the region handle and the agent's event receiver. Nothing is dialled before the agent runs, and nothing
+    /// is served before [`Region::set_host`].
     pub(crate) fn new(
         me: NodeIdentity,
         config: RegionConfig,
@@ -163,34 +161,34 @@ impl Region {
         (region, heard)
     }
 
-    /// What the shards talk through.
+    /// Returns the transport that shards use to reach their other replicas.
     pub fn peers(&self) -> Arc<dyn Peers> {
         Arc::new(ReplicaSender(Arc::downgrade(&self.0)))
     }
 
-    /// Says nothing and hears nothing any more.
+    /// Closes all connections and stops all feeds.
     pub fn close(&self) {
         self.0.closed.cancel();
         self.0.connections.write().clear();
         self.0.feeds.stop_all();
     }
 
-    /// The shards are open: from now on they are spoken for.
+    /// Registers the opened shards, which enables serving peers.
     pub fn set_host(&self, host: Arc<ShardHost>) {
         let _ = self.0.host.set(host);
     }
 
-    /// What this region went on without.
+    /// Returns the ranges of events that this region has skipped.
     pub fn gaps(&self) -> &GapBoard {
         &self.0.gaps
     }
 
-    /// The links into this region: whoever relays says whether they bring all.
+    /// Registers the inbound links, so that this node can report as a relay whether it is up to date.
     pub fn set_links(&self, links: &Arc<Links>) {
         let _ = self.0.links.set(Arc::downgrade(links));
     }
 
-    /// Keeps a connection open to each node that placement knows, and to no other.
+    /// Opens a connection to each node in placement and closes all others.
     pub(crate) fn reach_all(&self) {
         let Some(connector) = self.0.connector.get() else { return };
         let state = self.placement();
@@ -204,7 +202,7 @@ impl Region {
         }
     }
 
-    /// Who leads a shard.
+    /// Returns where to send a shard's publishes.
     pub fn route(&self, shard: ShardId) -> Route {
         let handle = self.0.host.get().and_then(|host| host.get(shard));
         let progress = handle.as_ref().map(ShardHandle::progress);
@@ -212,7 +210,7 @@ impl Region {
         let placed_in = placed.map_or(LeaderEpoch(0), |elected| elected.epoch);
         if let (Some(handle), Some(progress)) = (handle, &progress) {
             if progress.leads.is_some_and(|epoch| epoch >= placed_in) {
-                // Not yet ready: the caller waits for it, as for an election.
+                // While the leader is not ready, the caller waits as for an election.
                 let takes = progress.ready && self.has_recovered(shard);
                 return if takes { Route::Here(handle) } else { Route::Nowhere };
             }
@@ -231,18 +229,18 @@ impl Region {
         }
     }
 
-    /// Whether this region holds again what its incarnations before are known to have had of a shard.
+    /// Whether this region has recovered everything that its earlier incarnations are known to have had of a shard.
     pub(crate) fn has_recovered(&self, shard: ShardId) -> bool {
         let held = |before| Some(self.0.host.get()?.get(before)?.progress().applied);
         has_recovered(&self.0.shards.held_before(shard), held)
     }
 
-    /// A leader on another node; while that is not heard nobody knows, and the caller waits as for an election.
+    /// Routes to a remote leader. If it is unresponsive, the caller waits as for an election.
     fn there(&self, node: NodeId) -> Route {
         if self.is_heard(node) { Route::There(node) } else { Route::Nowhere }
     }
 
-    /// How many shards have no leader that this node knows and hears.
+    /// Returns the number of shards without a known, responsive leader.
     pub fn leaderless(&self) -> usize {
         let progress = |shard| Some(self.0.host.get()?.get(shard)?.progress());
         let is_led = |shard, row: &ShardRow| {
@@ -255,23 +253,23 @@ impl Region {
         self.placement().shards().filter(|(shard, row)| !is_led(*shard, row)).count()
     }
 
-    /// Whether a node's last heartbeats came.
+    /// Whether a node has missed fewer than [`MAX_MISSED_HEARTBEATS`] heartbeats.
     fn is_heard(&self, node: NodeId) -> bool {
         self.silent_for(node).is_some_and(|silent| silent < MISSED_BEATS * self.0.config.heartbeat)
     }
 
-    /// Waits no longer for publishes that were handed to nodes which lead no more.
+    /// Fails the publishes that were forwarded to nodes that no longer lead.
     pub(crate) fn leave_deposed(&self) {
         let state = self.placement();
         let leader = |shard| state.shard(shard).and_then(|row| row.leader()).map(|elected| elected.node);
         self.0.forwards.leave(Instant::now(), leader, |node| self.is_heard(node));
     }
 
-    /// Hands a batch to a shard's leader on another node. Batches of one caller for one node keep the order of these
-    /// calls. What it comes to arrives at the receiver, which ends without an answer where that may be lost.
+    /// Forwards a batch to a shard's leader on another node, preserving the order of one caller's batches per node. The
+    /// receiver gets the result, or closes if it may be lost.
     ///
     /// # Errors
-    /// The node is not reached: nothing was sent.
+    /// The node is unreachable, and nothing was sent.
     pub async fn forward(
         &self,
         to: NodeId,
@@ -291,7 +289,8 @@ impl Region {
                 choice: publish.choice.map(choice_to_wire),
             })),
         };
-        // A node that stands still takes nothing more at some point, and another may lead by now: whoever waits looks again.
+        // A stalled node eventually stops reading and may have been replaced, so time out and let the caller route
+        // again.
         let said =
             tokio::time::timeout(MISSED_BEATS * self.0.config.heartbeat, connection.say_bulk(word, None))
                 .await;
@@ -302,7 +301,7 @@ impl Region {
         Ok(answer)
     }
 
-    /// Whether the disk of a node of the region is at its reserve: this one's, or as another has said.
+    /// Whether a node's disk is down to its reserve, as measured locally or as last reported.
     pub fn is_full(&self, node: NodeId) -> bool {
         if node == self.0.me.node {
             return self.0.host.get().is_some_and(|host| host.is_full());
@@ -310,7 +309,7 @@ impl Region {
         self.0.heard.read().get(&node).is_some_and(|heard| heard.full)
     }
 
-    /// Whether what is published to a shard would be kept by no majority for want of room, or not by its leader, as far as is known here.
+    /// Whether a shard's leader has a full disk, or too few members have space to form a majority.
     pub fn is_out_of_room(&self, shard: ShardId) -> bool {
         let state = self.placement();
         let Some(row) = state.shard(shard) else { return false };
@@ -319,20 +318,21 @@ impl Region {
             || row.members.iter().filter(has_room).count() < majority(&row.members)
     }
 
-    /// Reads the Hello of another node of this region, which came over a connection with these extensions.
+    /// Validates the `Hello` of another node of this region against the connection's `extensions`.
     ///
     /// # Errors
-    /// It is none: another cluster, another region or incarnation of it, another node's certificate, or what the catalog knows against it.
+    /// The peer is from another cluster, region or incarnation, has another node's certificate, or is rejected by the
+    /// catalog.
     pub fn meet(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<NodeId, ApiError> {
         let peer = self.greeted(hello, extensions)?;
         peer.check_neighbour(&self.0.me)?;
         Ok(peer.identity.node)
     }
 
-    /// The same of any node of the cluster.
+    /// Validates the `Hello` of a node of any region.
     ///
     /// # Errors
-    /// As [`Region::meet`], but for the region.
+    /// As for [`Region::validate_region_peer`], without the region checks.
     pub fn meet_anyone(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<NodeId, ApiError> {
         Ok(self.greeted(hello, extensions)?.identity.node)
     }
@@ -344,18 +344,18 @@ impl Region {
         Ok(peer)
     }
 
-    /// Whether a node of the region has said lately that it is there.
+    /// Whether a node is this one or has sent a heartbeat within `dead_after`.
     pub fn is_live(&self, node: NodeId) -> bool {
         node == self.0.me.node
             || self.silent_for(node).is_some_and(|silent| silent < self.0.config.dead_after)
     }
 
-    /// For how long another node of the region has said nothing; none: it was never heard.
+    /// Returns the time since a node's last heartbeat, or `None` if there has been none.
     pub(crate) fn silent_for(&self, node: NodeId) -> Option<Duration> {
         self.0.heard.read().get(&node).map(|heard| heard.at.elapsed())
     }
 
-    /// The nodes of the region that are there and take clients of Kafka, by number, with the `host:port` at which these reach them.
+    /// Returns the `host:port` of each live node of the region that serves Kafka clients.
     pub fn kafka_addresses(&self) -> BTreeMap<NodeId, String> {
         let heard = self.0.heard.read();
         let live = heard.iter().filter(|(_, heard)| heard.at.elapsed() < self.0.config.dead_after);
@@ -363,12 +363,12 @@ impl Region {
         others.chain(self.0.config.kafka.clone().map(|own| (self.0.me.node, own))).collect()
     }
 
-    /// The regions whose events another node's links bring as they come, as it last said.
+    /// Returns the regions that a peer last reported to mirror without a backlog.
     pub(crate) fn abreast_of(&self, node: NodeId) -> BTreeSet<RegionName> {
         self.0.heard.read().get(&node).map(|heard| heard.abreast.clone()).unwrap_or_default()
     }
 
-    /// Whether every other node of the region that is there has applied so many changes of the catalog, as far as each says that.
+    /// Whether all live peers that report a catalog revision have reached `revision`.
     pub fn have_applied(&self, revision: u64) -> bool {
         let dead_after = self.0.config.dead_after;
         let heard = self.0.heard.read();
@@ -376,28 +376,29 @@ impl Region {
         live.all(|heard| heard.catalog.is_none_or(|applied| applied >= revision))
     }
 
-    /// Whether a shard's leader says that it has a batch, and stores it only if it is to.
+    /// Whether a shard's leader can look up a batch without storing it.
     pub fn looks_up(&self, shard: ShardId) -> bool {
         looks_up(&self.route(shard), &self.0.heard.read())
     }
 
-    /// Whether the placement group's log and votes are done with a node, as this one knows it.
+    /// Whether a node is neither a voter nor a learner in the placement group, as known locally.
     pub fn has_let_go_of(&self, node: NodeId) -> bool {
         let status = self.0.placement.status();
         !status.voters.contains(&node) && !status.learners.contains(&node)
     }
 
-    /// Changes whenever the placement group has done something.
+    /// Returns a receiver that is notified of every change in the placement group.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.0.placement.changed()
     }
 
-    /// Who votes in the placement group and who leads it, as this node's Raft knows it, committed or not; none: it is stopped.
+    /// Returns the placement group's voters and leader from the local Raft state, committed or not. `None` if the group
+    /// has stopped.
     pub async fn standing(&self) -> Option<Standing> {
         self.0.placement.standing_of(self.0.me.node, Duration::ZERO).await
     }
 
-    /// How the placement group stands, as this node sees it, and who leads it, as this node has heard lately. At once.
+    /// Returns the placement group's local status and its recently observed leader, without waiting.
     pub fn group(&self) -> (Status, Option<NodeId>) {
         (self.0.placement.status(), self.0.placement.leader())
     }
@@ -413,26 +414,26 @@ impl Inner {
         self.connections.read().get(&node).cloned()
     }
 
-    /// Says something short to another node.
+    /// Sends a control message to another node.
     pub fn say(&self, to: NodeId, word: v1::word::Word) {
         if let Some(connection) = self.connection(to) {
             connection.say(word);
         }
     }
 
-    /// Says something short to every other node.
+    /// Sends a control message to all other nodes.
     pub fn say_all(&self, word: &v1::word::Word) {
         for connection in self.connections.read().values() {
             connection.say(word.clone());
         }
     }
 
-    /// What this region writes as; none before its shards are open.
+    /// Returns the origin that this region writes as, or `None` before its shards are open.
     pub fn home(&self) -> Option<Origin> {
         Some(self.host.get()?.home())
     }
 
-    /// A node says that it is there.
+    /// Stores the status from a peer's heartbeat.
     pub fn heard(&self, node: NodeId, heard: Heard) {
         self.heard.write().insert(node, heard);
     }
@@ -451,8 +452,8 @@ impl Inner {
         }
     }
 
-    /// What was said to a node may be lost, answers with it: a connection is open at its other end before it is here, and who follows
-    /// asks as soon as it is there. Those that still wait ask again.
+    /// Announces the local leaderships to a newly connected node, so that waiting followers ask again. The peer sees
+    /// the connection open first, and replies to its early requests may have been lost.
     fn lead_again(&self, node: NodeId) {
         let Some(host) = self.host.get() else { return };
         for shard in host.all() {
@@ -464,8 +465,8 @@ impl Inner {
         }
     }
 
-    /// Whoever has just started knows of nothing that other regions have stored, and their links lead to one node each. Nor of what this region
-    /// missed meanwhile.
+    /// Sends all durable marks and gaps to a node. One that has just started knows neither, and each link reports to
+    /// only one node.
     fn share_board(&self, node: NodeId) {
         for (shard, region, mark) in self.board.all() {
             self.say(node, durable_to_wire(shard, &region, mark));
@@ -475,7 +476,7 @@ impl Inner {
         }
     }
 
-    /// What was said to or by a node may be lost: the shards that follow it ask again where they agree.
+    /// Makes the shards that follow `node` find their match point again, since messages may have been lost.
     pub fn ask_again(&self, node: NodeId) {
         let Some(host) = self.host.get() else { return };
         let shards = host.all();
@@ -515,7 +516,7 @@ impl Neighbours for Region {
         let (state, me) = (self.0.placement.state(), self.0.me.node);
         let mut holders = state.shard(shard).map(|row| row.voters()).unwrap_or_default();
         holders.retain(|node| *node != me);
-        // One that does not answer here is not worth a try from afar, unless it is all there is.
+        // Do not refer remote regions to an unresponsive node unless there is no other.
         if holders.iter().any(|node| self.is_heard(*node)) {
             holders.retain(|node| self.is_heard(*node));
         }
@@ -527,7 +528,7 @@ impl Neighbours for Region {
     }
 }
 
-/// What the shards say goes through this. It keeps no region alive: the region's host keeps the shards, and they this.
+/// The transport for replica messages. The reference is weak, because the region owns the shards that own this.
 struct ReplicaSender(Weak<Inner>);
 
 impl Peers for ReplicaSender {
@@ -554,13 +555,13 @@ impl Peers for ReplicaSender {
     }
 }
 
-/// Nodes of 0.1.0, which do not say how far their catalog is, store whatever they are asked about.
+/// Nodes of 0.1.0, recognised by not reporting a catalog revision, store every batch that they are asked about.
 fn looks_up(route: &Route, heard: &BTreeMap<NodeId, Heard>) -> bool {
     let is_later = |heard: &Heard| heard.catalog.is_some();
     match route {
         Route::Here(_) => true,
         Route::There(leader) => heard.get(leader).is_none_or(is_later),
-        // Anybody may be elected.
+        // Any node may be elected.
         Route::Nowhere => heard.values().all(is_later),
     }
 }

@@ -1,8 +1,9 @@
-//! A restore that begins by itself: nodes came in the place of a majority of those that decide in the region, or on one of its shards.
+//! Restores a region automatically once a majority of its placement voters, or of a shard's replicas, has been
+//! replaced.
 //!
-//! That their disks are lost was said by an operator, one by one, as the new nodes were added; here only the rest is done that
-//! `meridian region restore` would. More careful than an operator may be: it waits until everyone answers who may
-//! still hold something, or know of another set of voters, so that nothing is given up that is only out of reach.
+//! An operator declared each disk lost when adding its replacement, so this only completes what `meridian region
+//! restore` would do. It is more cautious: it waits for every node that may hold data or know another voter set, so
+//! that nothing is abandoned that is merely unreachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,15 +22,14 @@ use tonic::transport::Endpoint;
 
 use crate::region::Region;
 
-/// Between two looks.
 const LOOK: Duration = Duration::from_secs(1);
-/// While the region's placement has a leader it has a majority, whatever was said of disks: it empties the replaced nodes
-/// itself. Some elections' time without one.
+/// How long placement must be without a leader before a restore, about a few elections. While it has one, it has a
+/// majority and drains the replaced nodes itself.
 const LEADERLESS: Duration = Duration::from_secs(5);
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
 
-/// Restores the region once that is due, for ever.
+/// Restores the region whenever that becomes necessary. Never returns.
 pub async fn keep_restored(
     region: RegionName,
     neighbours: Region,
@@ -88,7 +88,7 @@ async fn attempt(
     let mut standings = BTreeMap::new();
     let mut strangers = BTreeSet::new();
     for (node, standing) in remaining.iter().zip(join_all(asked).await) {
-        // Whoever does not say how placement stands may be one of a majority that lives.
+        // A node that does not respond may belong to a surviving majority.
         let standing = standing
             .ok_or_else(|| format!("node {node} did not report its placement state; start that node"))?;
         if standing.configs.is_empty() {
@@ -103,8 +103,8 @@ async fn attempt(
     carry_out(restore, &strangers, catalog, clock).await
 }
 
-/// Placement has a majority, and some of its sets of replicas have not. Only who leads it looks, and knows that it does: what it knows of
-/// the sets is true.
+/// Handles the case that placement has a majority but some replica sets do not. Runs only on a confirmed leader, whose
+/// view of the sets is current.
 async fn attempt_for_shards(
     region: &RegionName,
     gone: &BTreeSet<NodeId>,
@@ -126,7 +126,7 @@ async fn attempt_for_shards(
     carry_out(restore, &BTreeSet::new(), catalog, clock).await
 }
 
-/// Asks everyone what is left, and has the region restored.
+/// Surveys the surviving data and proposes the restore.
 async fn carry_out(
     restore: RestoreRegion,
     strangers: &BTreeSet<NodeId>,
@@ -157,8 +157,8 @@ async fn carry_out(
     }
 }
 
-/// What is left of all that is over once a region is restored, as everyone says who may hold some of it, and who of them does not
-/// answer.
+/// Asks every node that may hold shards of the incarnations that the restore ends. Returns how far they survive, and
+/// the nodes that did not respond.
 pub async fn left(
     state: &Catalog,
     restore: &RestoreRegion,
@@ -178,7 +178,8 @@ pub async fn left(
     (past(state, restore, &said), silent)
 }
 
-/// One of `suspects` that is alive, and who hears it: whatever address it advertises, and from wherever it is called lost.
+/// Returns one of `suspects` that is alive, with a node that can reach it. This works regardless of its advertised
+/// address and of who reports it lost.
 pub async fn who_hears(
     catalog: &CatalogHandle,
     suspects: impl IntoIterator<Item = NodeId>,
@@ -190,7 +191,7 @@ pub async fn who_hears(
     catalog.heard(suspects, witnesses, within).await.into_iter().next()
 }
 
-/// How far anyone holds each shard that is of the past, or is about to be, and who of the region does.
+/// Computes, for each shard that is or will be past, the longest surviving log and its holders in the region.
 fn past(catalog: &Catalog, restore: &RestoreRegion, said: &[v1::ListShardsResponse]) -> Vec<Past> {
     let applied = |shard: &v1::Shard| {
         let shard_ref = v1::ShardRef { origin: shard.origin, number: shard.number };
@@ -209,8 +210,8 @@ fn past(catalog: &Catalog, restore: &RestoreRegion, said: &[v1::ListShardsRespon
     origins.map(|(origin, shards)| Past::of(origin, shards, &said)).collect()
 }
 
-/// What a node says it holds; none: it does not answer. It is asked where nodes reach it, and where clients do, for older ones answer
-/// only there.
+/// Lists a node's shards, or returns `None` if it does not respond. Tries both its peer and client address, because
+/// older nodes respond only on the latter.
 async fn held_by(
     cluster: Option<ClusterUuid>,
     node: &NodeRow,
@@ -238,7 +239,7 @@ async fn ask(
     }
     let answer =
         ClusterServiceClient::new(channel).list_shards(request).await.map_err(|error| told(&error))?;
-    // The address may lead to another node, whose answer counts for nothing.
+    // Ignore the response if the address leads to another node.
     let answer = Some(answer.into_inner()).filter(|answer| answer.node == node.0);
     answer.ok_or_else(|| format!("{address} points to a different node"))
 }

@@ -1,4 +1,4 @@
-//! What this node is told by the region's other nodes.
+//! Receives and dispatches messages from the region's other nodes.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -22,20 +22,19 @@ use crate::inputs::Event;
 use crate::peer_connection::STREAMS;
 use crate::region::{Heard, Region};
 
-/// While more than what may be pushed ahead waits for the volume, this long between two looks.
+/// How often to recheck the volume's queue while it exceeds `replication_bytes`.
 const FULL_PAUSE: Duration = Duration::from_millis(1);
 
-/// Answers the region's other nodes.
+/// The gRPC service for the region's other nodes.
 #[derive(Clone)]
 pub struct RegionServer(Region);
 
 impl RegionServer {
-    /// Serves what `region` holds to nodes that it knows.
     pub fn new(region: Region) -> Self {
         Self(region)
     }
 
-    /// The tonic service, with room for a batch.
+    /// Returns the tonic service, with a message size limit that fits a batch.
     pub fn into_service(self) -> v1::region_service_server::RegionServiceServer<Self> {
         v1::region_service_server::RegionServiceServer::new(self)
             .max_decoding_message_size(crate::peer_connection::WORD_BYTES)
@@ -72,7 +71,7 @@ impl v1::region_service_server::RegionService for RegionServer {
             };
             let others = region.0.heard_over.end(node);
             if ended.is_ok() && others >= STREAMS {
-                // All that was said on it has come, and the node goes on over a new one.
+                // The stream ended cleanly after the peer replaced it with a new one.
                 return;
             }
             let why = ended.err().unwrap_or_else(|| "the connection was closed".to_owned());
@@ -85,12 +84,12 @@ impl v1::region_service_server::RegionService for RegionServer {
     }
 }
 
-/// Until the node has said all, or the connection is broken.
+/// Handles a peer's messages until the stream ends or breaks.
 async fn listen(region: &Region, node: NodeId, mut words: Streaming<v1::Word>) -> Result<(), String> {
     loop {
         let word = match words.message().await {
             Ok(Some(v1::Word { word: Some(word) })) => word,
-            // Of a newer build.
+            // A message type from a newer build.
             Ok(Some(v1::Word { word: None })) => continue,
             Ok(None) => return Ok(()),
             Err(status) => return Err(status.message().to_owned()),
@@ -106,7 +105,7 @@ async fn hear(region: &Region, node: NodeId, word: Word) -> Result<(), BadWord> 
         Word::Hello(_) => return Err(BadWord("received a second Hello".to_owned())),
         Word::Replica(word) => {
             if matches!(word.word, Some(v1::replica_word::Word::Frames(_))) {
-                // The volume's queue takes whatever it is given: who pushes must wait here.
+                // The volume's queue is unbounded, so apply backpressure here.
                 while host.queued_bytes() > inner.config.replication_bytes {
                     tokio::time::sleep(FULL_PAUSE).await;
                 }
@@ -166,8 +165,7 @@ async fn hear(region: &Region, node: NodeId, word: Word) -> Result<(), BadWord> 
     Ok(())
 }
 
-/// A batch of another node's client: its place in the shard's queue is settled here, in the order of the words; its answer
-/// comes when it comes.
+/// Enqueues a forwarded batch at its shard in message order, and sends the result asynchronously.
 async fn take(region: &Region, host: &ShardHost, from: NodeId, publish: v1::ForwardPublish) {
     let id = publish.id;
     let begun = match read(publish) {
@@ -188,7 +186,7 @@ async fn take(region: &Region, host: &ShardHost, from: NodeId, publish: v1::Forw
     });
 }
 
-/// The batch passed the checks of the node that took it in; what is read of it here is what the shard needs.
+/// Extracts what the shard needs from a batch that the forwarding node has already validated.
 fn read(publish: v1::ForwardPublish) -> Result<Publish, ()> {
     let view = BatchView::new(&publish.batch).map_err(drop)?;
     let events = u32::try_from(view.records_count()).map_err(drop)?;

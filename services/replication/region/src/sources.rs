@@ -1,4 +1,4 @@
-//! Whom to ask for frames that this node lacks, or that are damaged here.
+//! Lists the nodes from which missing or damaged frames can be fetched.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ pub fn nodes_elsewhere(home: RegionName, catalog: CatalogHandle) -> KnownNodes {
     })
 }
 
-/// The shard's other replicas in this region, then this region's other nodes, those of its origin, and of every other region.
+/// Orders repair sources: the shard's replicas in this region, this region's other nodes, the origin's nodes, and then
+/// all others.
 pub fn repair_sources(home: RegionName, region: Region, catalog: CatalogHandle) -> RepairSources {
     Arc::new(move |shard| {
         let placed = region.placement();

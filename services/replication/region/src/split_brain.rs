@@ -1,8 +1,9 @@
-//! Keeps two foundings of one cluster UUID from serving side by side.
+//! Prevents two clusters bootstrapped with the same UUID from serving side by side.
 //!
-//! A founder's configuration names only the other founders, so after losing its disk it cannot ask the nodes that were added later.
-//! Those nodes call it instead. Their Raft messages name its old disk, which keeps it from founding ([`existing_member`]). If they
-//! were unreachable then, the later founding stops at the first contact ([`until_superseded`]).
+//! A founder's configuration names only the other founders, so after losing its disk it cannot ask the nodes that were
+//! added later. Those nodes call it instead. Their Raft messages name its old disk, which stops it from bootstrapping
+//! ([`existing_member`]). If they were unreachable then, the later cluster stops at the first contact
+//! ([`until_superseded`]).
 
 use std::time::Duration;
 
@@ -14,13 +15,13 @@ use meridian_types::{ClusterUuid, NodeId};
 /// Pause between two announcements, and the timeout of each. Well below the default of `cluster.founding_delay`.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A node of the founded `cluster` that has called this node's address and expected another disk there.
+/// Returns a node of the existing `cluster` that has called this node's address and expected another disk there.
 pub(crate) fn existing_member(cluster: ClusterUuid, group: &GroupHandle<impl Machine>) -> Option<NodeId> {
     let stray = *group.stray_messages().borrow();
     stray.filter(|stray| stray.cluster == cluster).map(|stray| stray.from)
 }
 
-/// Waits until a node of an earlier founding of this cluster calls, and returns that node.
+/// Waits until a node of an earlier bootstrap of this cluster calls, and returns that node.
 pub(crate) async fn until_superseded(me: &NodeIdentity, catalog: &CatalogHandle) -> NodeId {
     let mut messages = catalog.stray_messages();
     loop {
@@ -36,8 +37,8 @@ pub(crate) async fn until_superseded(me: &NodeIdentity, catalog: &CatalogHandle)
     }
 }
 
-/// Keeps calling a founder from a node that was added later. Raft alone would not: learners call nobody, and nobody calls a removed
-/// node. `founders` are their ids and peer addresses.
+/// Periodically calls a founder from a node that was added later. Raft alone would not, because learners call no one
+/// and removed nodes are not called. `founders` lists their IDs and peer addresses.
 pub async fn announce_cluster(founders: Vec<(NodeId, String)>, catalog: CatalogHandle) {
     loop {
         let founder = founder_to_call(&founders, &catalog.state());
@@ -48,8 +49,8 @@ pub async fn announce_cluster(founders: Vec<(NodeId, String)>, catalog: CatalogH
     }
 }
 
-/// One founder is enough, because a founding needs all of them. Members are preferred to removed nodes, and an address that another
-/// node has taken over gets the cluster's ordinary traffic.
+/// Picks one founder, which suffices because a bootstrap needs all of them. Prefers members to removed nodes, and skips
+/// addresses that another node has taken over, since those get ordinary traffic.
 fn founder_to_call(founders: &[(NodeId, String)], state: &Catalog) -> Option<NodeId> {
     let is_taken =
         |id: NodeId, address: &str| state.nodes().any(|node| node.id != id && node.peer_address == address);

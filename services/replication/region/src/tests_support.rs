@@ -1,4 +1,4 @@
-//! Catalogs for the tests of this crate.
+//! Builds catalogs for this crate's tests.
 
 use meridian_metadata::catalog::{Catalog, Change, Command, Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionRow};
 use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId, RegionName, Timestamp};
@@ -7,7 +7,7 @@ pub fn name(region: &str) -> RegionName {
     RegionName::new(region).unwrap()
 }
 
-/// A cluster with one node in each region; both have the number of their place, from 1 on.
+/// Builds a catalog with one node per region. Regions and nodes are numbered from 1 in the given order.
 pub fn catalog(regions: &[&str]) -> Catalog {
     let node = |(id, _): (u16, _)| NodeRow {
         id: NodeId(id.into()),

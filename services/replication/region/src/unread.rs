@@ -1,7 +1,5 @@
-//! How far all other regions have read a shard: until then retention waits for them.
-//!
-//! In: what they said is stored there, and which regions there are. Out: the last frame that none of them lacks. Must never wait for a region
-//! that has no nodes any more.
+//! Computes the last frame of a shard that all other regions have mirrored, beyond which retention waits. Regions
+//! without nodes are ignored.
 
 use std::sync::Arc;
 
@@ -11,20 +9,21 @@ use meridian_mirror::{DurableBoard, DurableMark};
 use meridian_shard::ReadByAll;
 use meridian_types::{Origin, RegionId, RegionName, Seq};
 
-/// For the shards that `home` writes. What others write, they keep for this region.
+/// Builds the lookup for the shards that `home` writes. Other origins retain their own shards for this region.
 pub fn read_by_all(home: Origin, catalog: CatalogHandle, board: Arc<DurableBoard>) -> ReadByAll {
     Arc::new(move |shard| {
         (shard.origin == home).then(|| read_by_others(&catalog.state(), home.region, &board.of(shard)))
     })
 }
 
-/// A region that has said nothing since this node started may have nothing: one that is away cannot say what it has.
+/// Returns the lowest durable seq of the other regions. One that has not reported since this node started counts as
+/// having nothing.
 fn read_by_others(state: &Catalog, home: RegionId, marks: &[(RegionName, DurableMark)]) -> Seq {
     let others = state.regions().filter(|region| region.id != home);
     let waited_for = others.filter(|region| !state.remaining(&region.name).is_empty());
     let read = waited_for.map(|region| {
         let mark = marks.iter().find(|(name, _)| *name == region.name).map(|(_, mark)| *mark);
-        // What an incarnation had that is over went with its disks.
+        // An earlier incarnation's data was lost with its disks.
         let mark = mark.filter(|mark| mark.hosting.0 >= u32::from(region.incarnation.0));
         mark.map_or(Seq::ZERO, |mark| mark.seq)
     });

@@ -1,4 +1,5 @@
-//! Whether this node has all of a shard that was acknowledged, but for what is on its way: other regions ask, who cannot know.
+//! Determines whether this node has every acknowledged frame of a shard, apart from those in flight. Other regions
+//! cannot tell by themselves.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -9,14 +10,14 @@ use meridian_types::{NodeId, RegionName, ShardId};
 use crate::region::Region;
 
 impl Region {
-    /// See the module. False also where this node cannot know.
+    /// Whether this node has every acknowledged frame of `shard` that is not in flight. False if unknown.
     pub(crate) fn is_whole(&self, shard: ShardId) -> bool {
         let Some(host) = self.0.host.get() else { return false };
         let (Some(replica), state) = (host.get(shard), self.placement()) else { return false };
         let Some(row) = state.shard(shard) else { return false };
         let progress = replica.progress();
         let leader = progress.follows.map(|(leader, _)| leader);
-        // A leader that is cut off from most of the others may have been deposed without having heard of it.
+        // A leader cut off from the majority may have been deposed without knowing it.
         let in_reach = row.members.iter().filter(|node| self.is_live(**node)).count();
         let is_level = progress.level
             && leader.is_none_or(|leader| self.is_live(leader))
@@ -24,7 +25,7 @@ impl Region {
         is_level && (shard.origin == host.home() || self.is_brought(shard, leader))
     }
 
-    /// Whether the link that brings a copy, here or to the node that leads it, has all of its origin.
+    /// Whether the link that feeds a mirror, here or on its leader, is up to date with the origin.
     fn is_brought(&self, copy: ShardId, leader: Option<NodeId>) -> bool {
         let links = self.0.links.get().and_then(Weak::upgrade);
         let Some(origin) = links.and_then(|links| links.origin_of(copy)) else { return false };
@@ -32,7 +33,7 @@ impl Region {
         abreast.contains(&origin)
     }
 
-    /// The regions whose events this node's links bring as they come.
+    /// Returns the regions that this node's links mirror without a backlog.
     pub(crate) fn abreast(&self) -> BTreeSet<RegionName> {
         self.0.links.get().and_then(Weak::upgrade).map(|links| links.abreast()).unwrap_or_default()
     }

@@ -1,4 +1,5 @@
-//! What operators wish of a region's placement, and what stands against it besides the placement group's state.
+//! Validates and proposes placement changes that an operator requests, including checks that the placement state
+//! machine cannot make.
 
 use std::time::Duration;
 
@@ -12,21 +13,21 @@ use crate::Region;
 /// How long an operator waits for the placement group.
 const WISH_WITHIN: Duration = Duration::from_secs(10);
 
-/// Why an operator's wish is not fulfilled. Nothing was changed.
+/// The reason why a requested placement change was not made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WishError {
-    /// The state, or a node's, stands against it.
+    /// The placement state or a node's status does not allow the change.
     #[error("{0}")]
     Refused(String),
-    /// The placement group did not answer.
+    /// The placement group did not respond.
     #[error(transparent)]
     Group(#[from] ProposeError),
 }
 
-/// What this node knows of one that a replica is to be moved to.
+/// The locally known status of the node that a replica is to be moved to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
-    /// Placement will say so.
+    /// The node is not in placement, which rejects the move itself.
     Unknown,
     Silent,
     Full,
@@ -34,10 +35,10 @@ enum Target {
 }
 
 impl Region {
-    /// Fulfils an operator's wish.
+    /// Validates and applies one placement change.
     ///
     /// # Errors
-    /// [`WishError`] says what stands against it.
+    /// [`PlacementChangeError`] gives the reason.
     pub async fn wish(&self, change: Change) -> Result<(), WishError> {
         if let Change::Move { to, shard, .. } = change {
             check_move(shard, self.0.home(), to, self.target(to)).map_err(WishError::Refused)?;
@@ -51,10 +52,10 @@ impl Region {
         self.wish_all(vec![change]).await
     }
 
-    /// Fulfils several wishes, with nothing in between.
+    /// Applies several placement changes in one command.
     ///
     /// # Errors
-    /// [`WishError`] says what stands against the first that is refused.
+    /// [`PlacementChangeError`] for the first rejected change.
     pub async fn wish_all(&self, changes: Vec<Change>) -> Result<(), WishError> {
         let command = Command { changes }.to_bytes();
         let reply = self.0.placement.propose_bytes(command, WISH_WITHIN).await?;
@@ -84,8 +85,8 @@ impl Region {
     }
 }
 
-/// What placement's machine cannot know: whether the node that is to take a replica is there and has room, and which of this
-/// region's incarnations is over.
+/// Checks what the placement state machine cannot know: that the target is live and has space, and that the shard is
+/// not from a past incarnation of this region.
 fn check_move(shard: ShardId, home: Option<Origin>, to: NodeId, target: Target) -> Result<(), String> {
     if let Some(home) = home.filter(|home| shard.origin.is_past(*home)) {
         let present = ShardId { origin: home, ..shard };
@@ -127,7 +128,7 @@ mod tests {
         let past = check(origin(1, 1), Target::Ready).expect("refused");
         let present = ShardId { origin: origin(1, 2), no: ShardNo(3) };
         assert!(past.contains(&present.to_string()), "it says which to move: {past}");
-        // Another region's past shard is a copy like any other here.
+        // Another region's past shard is an ordinary mirror here.
         assert_eq!(check(origin(2, 1), Target::Ready), None);
     }
 }

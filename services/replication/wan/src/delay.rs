@@ -1,4 +1,4 @@
-//! The delay itself: one task for each direction of a connection.
+//! Adds latency to a byte stream, using one task per direction.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -8,20 +8,18 @@ use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::time::{Instant, sleep_until};
 
-/// How many bytes are on their way at most, in each direction of a connection. Throughput is bounded by this over the
-/// delay: 64 MiB and 40 ms leave 1.6 GB/s.
+/// Maximum bytes in flight in each direction. Throughput is limited to this divided by the delay: 1.6 GB/s at 40 ms.
 pub const WINDOW_BYTES: usize = 64 << 20;
 
-/// What is read at once.
+/// Size of each read.
 const CHUNK_BYTES: usize = 64 << 10;
-/// What the near end's pipe holds between two wakes of its task.
+/// Capacity of the in-memory pipe between the local end and the forwarding task.
 const PIPE_BYTES: usize = 256 << 10;
-/// What is written in one call.
 const CHUNKS_AT_ONCE: usize = 32;
 
-/// Puts a stream at a distance: bytes arrive `delay` after they were written, in each direction.
+/// Wraps a stream so that bytes arrive `delay` after they were written, in each direction.
 ///
-/// Must be called within a Tokio runtime: two tasks carry the bytes, and end when either side does.
+/// Requires a tokio runtime. Two tasks forward the bytes, and exit when either side closes.
 pub fn delayed<S>(far: S, delay: Duration) -> DuplexStream
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
@@ -29,7 +27,7 @@ where
     delayed_within(far, delay, WINDOW_BYTES)
 }
 
-/// [`delayed`] with another bound than [`WINDOW_BYTES`].
+/// Like [`delayed`], with a custom limit instead of [`WINDOW_BYTES`].
 pub(super) fn delayed_within<S>(far: S, delay: Duration, window: usize) -> DuplexStream
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
@@ -42,23 +40,23 @@ where
     near
 }
 
-/// What is on its way, each with the instant at which it arrives.
+/// The chunks in flight in one direction, each with its arrival time.
 struct Pipe {
     chunks: VecDeque<(Instant, Bytes)>,
     bytes: usize,
-    /// Set once the sending side has ended: when the receiving side learns of it.
+    /// When the receiver sees the end of the stream. Set once the sender has closed.
     end: Option<Instant>,
 }
 
 impl Pipe {
-    /// When something happens next at the receiving end.
+    /// The arrival time of the next chunk, or of the end of the stream.
     fn next_arrival(&self) -> Option<Instant> {
         self.chunks.front().map(|(at, _)| *at).or(self.end)
     }
 }
 
-/// Carries one direction. An error or the end of the sender reaches the receiver as its end, after all that was sent;
-/// an error of the receiver drops what is on its way and the sender's half, as a reset does.
+/// Forwards one direction. The sender's error or EOF reaches the receiver as EOF, after all data. An error at the
+/// receiver discards the data in flight and drops the sender's half, like a TCP reset.
 async fn carry<R, W>(mut from: R, mut to: W, delay: Duration, window: usize)
 where
     R: AsyncRead + Unpin,
@@ -73,7 +71,7 @@ where
             buffer.reserve(CHUNK_BYTES);
         }
         tokio::select! {
-            // Arrivals first: a flood of new bytes must not hold up those that are due.
+            // Deliver first, so that a flood of new bytes cannot delay those that are due.
             biased;
             done = deliver(&mut to, &pipe, next), if next.is_some() => match done {
                 Ok(0) | Err(_) => return,
@@ -90,7 +88,7 @@ where
     }
 }
 
-/// Waits until `next`, then writes what is due; 0 once the end was passed on. Nothing is written if it is cancelled.
+/// Waits until `next`, then writes the chunks that are due. Returns 0 after forwarding EOF. Cancel safe.
 async fn deliver<W: AsyncWrite + Unpin>(to: &mut W, pipe: &Pipe, next: Option<Instant>) -> io::Result<usize> {
     if let Some(next) = next {
         sleep_until(next).await;
@@ -110,7 +108,7 @@ async fn deliver<W: AsyncWrite + Unpin>(to: &mut W, pipe: &Pipe, next: Option<In
     to.write_vectored(&due).await
 }
 
-/// Drops what was written.
+/// Removes `written` bytes from the front of the pipe.
 fn advance(pipe: &mut Pipe, mut written: usize) {
     pipe.bytes -= written;
     while let Some((_, chunk)) = pipe.chunks.front_mut() {

@@ -1,9 +1,8 @@
-//! A simulated wide area network for worlds on one machine: what peers dial through.
+//! Dials peers, optionally through a simulated WAN for local clusters.
 //!
-//! Flows in: the bytes of a TCP connection to another region's node. Flows out: the same bytes, in the same order, half a
-//! round trip later in each direction. Must never lose, reorder or merge connections' bytes, nor hold more than
-//! [`WINDOW_BYTES`] a direction: beyond that it pushes back, as a full pipe does. Only the dialing side delays, so each
-//! connection has its round trip once.
+//! The simulation delays each direction by half a round trip, and never loses, reorders or mixes bytes. It applies
+//! backpressure beyond [`WINDOW_BYTES`] per direction. Only the dialling side delays, so each connection gets the
+//! latency once.
 
 mod delay;
 pub mod socket_buffers;
@@ -22,27 +21,27 @@ pub use delay::{WINDOW_BYTES, delayed};
 
 use crate::socket_buffers::widen_receiving;
 
-/// Dials peers.
+/// Dials peers with a simulated round-trip time.
 #[derive(Clone, Debug)]
 pub struct WanConnector {
     round_trip: Duration,
 }
 
 impl WanConnector {
-    /// With the given round trip. Where none is simulated it is plain TCP.
+    /// Creates a connector. A `round_trip` of zero gives plain TCP.
     pub const fn new(round_trip: Duration) -> Self {
         Self { round_trip }
     }
 
-    /// The round trip that is simulated; zero: none is.
+    /// The simulated round-trip time, or zero if there is none.
     pub const fn round_trip(&self) -> Duration {
         self.round_trip
     }
 
-    /// Dials `http://host:port`; for bulk, with room for so many bytes on their way.
+    /// Dials `http://host:port`, and enlarges the receive buffer if `receive_buffer_bytes` is set.
     ///
     /// # Errors
-    /// The address is not of that form, or what TCP says.
+    /// The URL is malformed, or the connection fails.
     pub async fn connect_to(&self, url: &str, bulk: Option<usize>) -> io::Result<WanStream> {
         let uri: Option<Uri> = url.parse().ok();
         match uri.as_ref().and_then(|uri| Some((uri.host()?, uri.port_u16()?))) {
@@ -54,14 +53,14 @@ impl WanConnector {
         }
     }
 
-    /// As [`Self::connect_to`], of `host:port`. Over a simulated WAN the handshake takes a round trip too.
+    /// Like [`Self::connect_to`], for `host:port`. On a simulated WAN, connecting also takes one round trip.
     ///
     /// # Errors
-    /// What TCP says.
+    /// The connection fails.
     pub async fn connect(&self, authority: &str, bulk: Option<usize>) -> io::Result<WanStream> {
         let tcp = dial(authority, bulk).await;
         if !self.round_trip.is_zero() {
-            // A refusal travels as far as an acceptance does.
+            // A refused connection also takes a round trip.
             tokio::time::sleep(self.round_trip).await;
         }
         let tcp = tcp?;
@@ -74,7 +73,7 @@ impl WanConnector {
     }
 }
 
-/// Plain TCP to the first address that answers.
+/// Connects to the first resolved address that accepts.
 async fn dial(authority: &str, bulk: Option<usize>) -> io::Result<TcpStream> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{authority} has no address"));
     for address in tokio::net::lookup_host(authority).await? {
@@ -99,11 +98,11 @@ async fn dial_address(address: SocketAddr, bulk: Option<usize>) -> io::Result<Tc
 pub enum WanStream {
     /// Plain TCP.
     Near(TcpStream),
-    /// TCP behind a simulated distance.
+    /// TCP with simulated latency.
     Far(DuplexStream),
 }
 
-/// Calls a method on whichever stream it is.
+/// Delegates a call to the inner stream of either variant.
 macro_rules! either {
     ($self:expr, $stream:ident => $call:expr) => {
         match $self.get_mut() {

@@ -1,11 +1,12 @@
-//! Socket buffers for links between regions: TCP's window over a long distance.
+//! Sizes the socket buffers of links between regions, so that TCP's window suits long distances.
 //!
-//! A connection carries at most a buffer's size in each round trip: unacknowledged data stays in the sender's buffer,
-//! and data behind a loss in the receiver's. With steady loss it is half of that. Linux sizes both itself, up to
-//! `net.ipv4.tcp_wmem` (mostly 4 MiB, 3 of them data: 35 MB/s at 80 ms) and `net.ipv4.tcp_rmem` (6 to 32 MiB, half of
-//! it data). This widens them to `limits.link_credit_bytes`. Unsent data stays out of the socket all the same, so
-//! that live frames can overtake another shard's backlog. The kernel's memory for both is not in
-//! `NodeConfig::memory_bound`; the credit bounds it too.
+//! A connection carries at most one buffer per round trip: unacknowledged data stays in the sender's buffer, and data
+//! after a lost packet in the receiver's. Steady loss halves that. Linux autotunes the buffers up to
+//! `net.ipv4.tcp_wmem` (usually 4 MiB, 3 of them data: 35 MB/s at 80 ms) and `net.ipv4.tcp_rmem` (6 to 32 MiB, half of
+//! it data). This module enlarges them to `limits.link_credit_bytes`.
+//!
+//! Unsent data is still kept out of the socket, so that live frames can overtake another shard's backlog.
+//! `NodeConfig::memory_bound` excludes this kernel memory, but the credit also bounds it.
 
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::sync::Once;
@@ -15,23 +16,23 @@ use nix::libc;
 use nix::sys::socket::sockopt::{RcvBuf, RcvBufForce, SndBuf, SndBufForce};
 use nix::sys::socket::{SetSockOpt, setsockopt};
 
-/// Unsent bytes in a socket at most: enough to keep a line busy until its task runs again.
+/// Enough unsent data to keep the connection busy until its task runs again.
 const UNSENT: u32 = 1024 * 1024;
 
-/// `TCP_NOTSENT_LOWAT` (tcp(7)): a socket takes no more while so many bytes are not sent yet. What it accepts does the same.
+/// Sets `TCP_NOTSENT_LOWAT` (see tcp(7)), which blocks writes while `bytes` are unsent. Accepted connections inherit
+/// the option.
 #[allow(unsafe_code, reason = "no library has a name for this option")]
 fn bound_unsent(listener: &impl AsFd, bytes: u32) -> nix::Result<()> {
     let value: libc::c_uint = bytes;
     let (pointer, len) = ((&raw const value).cast(), size_of_val(&value) as libc::socklen_t);
     let socket = listener.as_fd().as_raw_fd();
-    // SAFETY: the socket is open while it is borrowed, and the value is read during the call alone.
+    // SAFETY: the socket stays open while it is borrowed, and `value` is read only during the call.
     let result =
         unsafe { libc::setsockopt(socket, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, pointer, len) };
     Errno::result(result).map(drop)
 }
 
-/// Widens the send buffer of all connections that a listener accepts to so many bytes of data, unless the system's
-/// own choice is wider.
+/// Enlarges the send buffer of the listener's connections to hold `bytes` of data, unless autotuning allows more.
 pub fn widen_sending(listener: &impl AsFd, bytes: usize) {
     match bound_unsent(listener, UNSENT) {
         Ok(()) => widen(listener, bytes, &SEND),
@@ -41,8 +42,8 @@ pub fn widen_sending(listener: &impl AsFd, bytes: usize) {
     }
 }
 
-/// The same for the receive buffer of a connection. It must not be connected yet, as the window's scale is agreed on
-/// then.
+/// Enlarges a socket's receive buffer, unless autotuning allows more. Call this before connecting, because the
+/// handshake negotiates the window scale.
 pub fn widen_receiving(socket: &impl AsFd, bytes: usize) {
     widen(socket, bytes, &RECEIVE);
 }
@@ -50,17 +51,17 @@ pub fn widen_receiving(socket: &impl AsFd, bytes: usize) {
 /// The largest size that the system does not read as a negative number.
 const WIDEST: usize = 1 << 30;
 
-/// One of a socket's two buffers.
+/// The socket options and sysctls for either the send or the receive buffer.
 struct Buffer<Option, Force> {
     option: Option,
     /// The option that ignores the system's limit; it needs CAP_NET_ADMIN.
     force: Force,
-    /// The factor by which the system enlarges the size for its own overhead; 1 where some systems give data no more
-    /// than was asked for.
+    /// The factor by which the kernel multiplies the requested size for its own overhead. It is 1 if some kernels give
+    /// data no more than the requested size.
     doubled: usize,
     /// Logged once, not for each connection.
     said: &'static Once,
-    /// The settings with the limit for a size that is set, and for one that the system chooses.
+    /// The sysctl that caps an explicitly set size. `autotune_sysctl` caps an autotuned size.
     limit: &'static str,
     by_itself: &'static str,
 }
@@ -92,7 +93,7 @@ where
 {
     let bytes = bytes.min(WIDEST);
     let (limit, by_itself) = (number(buffer.limit, 0), number(buffer.by_itself, 2));
-    // A buffer with a set size no longer grows by itself.
+    // Setting a size disables autotuning.
     let is_wider =
         |most: usize| by_itself.is_none_or(|by_itself| is_wider(bytes.min(most), buffer.doubled, by_itself));
     if is_wider(usize::MAX) && setsockopt(socket, buffer.force, &bytes).is_ok() {
@@ -117,12 +118,12 @@ where
     }
 }
 
-/// Whether a set size is wider than what the system chooses itself.
+/// Whether an explicit size would exceed the autotuning maximum.
 fn is_wider(bytes: usize, doubled: usize, by_itself: usize) -> bool {
     bytes.saturating_mul(doubled) > by_itself
 }
 
-/// A number in a setting under `/proc/sys/net`.
+/// Reads the number at `index` in a sysctl under `/proc/sys/net`.
 fn number(name: &str, place: usize) -> Option<usize> {
     let text = std::fs::read_to_string(format!("/proc/sys/net/{name}")).ok()?;
     text.split_whitespace().nth(place)?.parse().ok()
@@ -173,14 +174,14 @@ mod tests {
     fn what_is_not_sent_yet_is_not_taken() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         widen_sending(&listener, BYTES);
-        // It never reads: what was sent fills its buffer, and the rest is not sent.
+        // The client never reads, so data stays unsent once its receive buffer is full.
         let (_client, mut accepted) = pair(&listener);
         accepted.set_nonblocking(true).unwrap();
         let (mut taken, chunk) = (0, vec![0; 64 * 1024]);
         while let Ok(bytes) = accepted.write(&chunk) {
             taken += bytes;
         }
-        // Buffers of a receiver that has read nothing are small.
+        // A receiver that has read nothing has only a small buffer.
         assert!((UNSENT as usize / 2..8 * UNSENT as usize).contains(&taken), "{taken}");
     }
 

@@ -1,4 +1,4 @@
-//! The law of the simulated WAN: every byte, in order, half a round trip later, within a bound.
+//! Tests that the simulated WAN delivers every byte in order, half a round trip later, with bounded buffering.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::*;
 
 const HALF: Duration = Duration::from_millis(40);
 
-/// A near end, and the far end that it reaches after [`HALF`].
+/// A local and a remote end, [`ONE_WAY_DELAY`] apart.
 fn pair(window: usize) -> (DuplexStream, DuplexStream) {
     let (far_inner, far) = tokio::io::duplex(1 << 20);
     (delayed_within(far_inner, HALF, window), far)
@@ -63,7 +63,7 @@ async fn a_stream_flows_at_full_width_and_in_order() {
     let mut got = Vec::new();
     far.read_to_end(&mut got).await.unwrap();
     assert!(got == expected, "the bytes differ");
-    // One delay for all of it: a window that had to be answered before the next would take many.
+    // The whole transfer takes one delay. A stop-and-wait window would take many.
     assert!(start.elapsed() < 2 * HALF, "{:?}", start.elapsed());
     writer.await.unwrap();
 }
@@ -78,7 +78,7 @@ async fn a_reader_that_never_reads_stops_the_writer_at_the_bound() {
         accepted += chunk.len();
         assert!(accepted < 4 * window, "no back pressure");
     }
-    // The window, the pipe before it, the far end's own buffer, and a chunk that was read as the bound was met.
+    // The limit is the window, plus the local pipe, the remote buffer and one chunk read at the boundary.
     assert!(accepted >= window && accepted <= window + (256 << 10) + (1 << 20) + (128 << 10), "{accepted}");
     drop(far);
 }
@@ -111,7 +111,7 @@ async fn a_far_end_that_dies_is_noticed() {
     let (mut near, far) = pair(WINDOW_BYTES);
     drop(far);
     assert_eq!(near.read(&mut [0; 1]).await.unwrap(), 0, "its end arrives");
-    // The first write travels into the void; the error comes back with a later one.
+    // The first write succeeds locally. The error surfaces on a later one.
     let mut failed = false;
     for _ in 0..4 {
         failed |= near.write_all(b"x").await.is_err();
@@ -133,7 +133,7 @@ async fn over_real_sockets_the_round_trip_is_at_least_what_was_asked() {
     let start = Instant::now();
     let mut stream = WanConnector::new(asked).connect(&address, None).await.unwrap();
     assert!(start.elapsed() >= asked, "the handshake crosses the WAN too");
-    // A machine that does much else adds to most round trips, but not to all.
+    // On a loaded machine most round trips are slower, so check only the fastest.
     let little_more = asked + Duration::from_millis(60);
     let mut shortest = Duration::MAX;
     for i in 0..100u8 {

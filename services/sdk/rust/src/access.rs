@@ -1,4 +1,4 @@
-//! Who may do what: tenants, service accounts, API keys, grants.
+//! Admin calls for access control: tenants, service accounts, API keys and grants.
 
 use meridian_wire::v1::access_service_client::AccessServiceClient;
 use meridian_wire::v1::{self, Grant};

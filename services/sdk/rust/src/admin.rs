@@ -1,4 +1,4 @@
-//! Streams, topology, lag, and what a region holds.
+//! Admin calls for streams, topology, lag and stored data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use meridian_wire::{ApiError, Reason};
 use crate::SdkError;
 use crate::client::{Addressed, Answer, Channel, Client, ClusterClient, cluster, streams};
 
-/// Reading a lane off a disk takes its time.
+/// A digest reads the whole lane range from disk, which can be slow.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The administration API: manages streams, groups, queues, nodes, access control and billing. Get one from
@@ -18,7 +18,7 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(Clone)]
 pub struct Admin {
     client: Client,
-    /// Who answers what is asked of the cluster; none: whichever node is asked.
+    /// The nodes that must serve cluster calls. If `None`, the connected node serves them.
     to: Option<Arc<Addressed>>,
 }
 
@@ -103,7 +103,7 @@ impl Admin {
                 async move { streams(channel).create_stream(request).await }
             })
             .await?;
-        // A try that broke off may have been the one that created it.
+        // An interrupted attempt may have created the stream.
         let created = answer.value.created || answer.retried;
         Ok(v1::CreateStreamResponse { created, ..answer.value })
     }
@@ -201,7 +201,7 @@ impl Admin {
             .await;
         match answer {
             Ok(answer) => required(answer.value.stream, "stream"),
-            // A try that broke off may have been the change that this one collides with.
+            // The conflict may come from an interrupted attempt of this same update.
             Err(SdkError::Refused(error)) if error.reason == Reason::VersionConflict => {
                 let now = self.get_stream(stream).await?;
                 if now.version == expected_version + 1 && now.settings.as_ref() == Some(&settings) {
@@ -254,7 +254,7 @@ impl Admin {
                     (request.clone(), retried.swap(true, std::sync::atomic::Ordering::Relaxed));
                 async move {
                     match streams(channel).delete_stream(request).await {
-                        // A try that broke off deleted it.
+                        // An interrupted attempt already deleted the stream.
                         Err(status) if again && is_not_found(&status) => {
                             Ok(tonic::Response::new(v1::DeleteStreamResponse::default()))
                         }
@@ -587,7 +587,7 @@ impl Admin {
         range_digest(&self.ask_within(DIGEST_TIMEOUT, call).await?.value)
     }
 
-    /// What a call that is made once may take, as its request says it: so it is answered why nothing happens.
+    /// The timeout to send in a request, so that the node replies with a reason before the client gives up.
     fn patience(&self) -> u64 {
         let options = self.client.options();
         u64::try_from(options.retry_for.min(options.attempt_timeout).as_millis()).unwrap_or(u64::MAX)
@@ -604,7 +604,7 @@ impl Admin {
         &self.client
     }
 
-    /// Asks the cluster.
+    /// Calls `ClusterService` with retries, on the target nodes if any are set.
     pub(crate) async fn ask<T, F>(&self, call: impl Fn(ClusterClient) -> F) -> Result<Answer<T>, SdkError>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,

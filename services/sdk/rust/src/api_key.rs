@@ -1,4 +1,4 @@
-//! Where a program finds its API key: in a file of its own, or in its environment. Never on a command line, which others can see.
+//! Loads an API key from a file or the environment, but never from the command line, which other users can see.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use meridian_access::{ApiKey, KeyError, KeyId};
 
-/// The variable that has the key.
+/// The environment variable that contains the key.
 pub const KEY_VARIABLE: &str = "MERIDIAN_API_KEY";
-/// The variable that names its file.
+/// The environment variable that contains the path of the key file.
 pub const FILE_VARIABLE: &str = "MERIDIAN_API_KEY_FILE";
-/// No more is read of a file: a key is far shorter, and what is named by mistake may have no end.
+/// Limits how much of a key file is read. A key is far shorter, and a wrong path may be an endless file.
 const READ_BYTES: u64 = 4096;
 
 /// An error loading an API key.
@@ -62,7 +62,7 @@ pub enum ApiKeyError {
 /// # Errors
 /// [`ApiKeyError`].
 pub fn read_api_key(file: &Path) -> Result<ApiKey, ApiKeyError> {
-    // Its last part: paths are made absolute.
+    // Check only the last component, because paths are made absolute.
     if let Some(key) = file.file_name().and_then(|name| name.to_str()?.parse::<ApiKey>().ok()) {
         return Err(ApiKeyError::Itself(key.id()));
     }
@@ -70,7 +70,7 @@ pub fn read_api_key(file: &Path) -> Result<ApiKey, ApiKeyError> {
     let mut opened = File::open(file).map_err(failed)?;
     let mut bytes = Vec::new();
     opened.by_ref().take(READ_BYTES).read_to_end(&mut bytes).map_err(failed)?;
-    // First: of another file, as a certificate, it is no matter who can read it.
+    // Parse before checking permissions, which are irrelevant if the file is not a key.
     let text = meridian_files::text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
     let key = text.trim().parse::<ApiKey>();
     let key = key.map_err(|source| ApiKeyError::NoKey { place: file.display().to_string(), source })?;

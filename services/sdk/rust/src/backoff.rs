@@ -5,8 +5,8 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-/// The waits between tries: each a random time between half and the whole of a step that doubles up to a limit, so
-/// that clients which failed together do not come back together.
+/// Generates retry delays. Each is random between half and all of a ceiling that doubles up to `max`, so that clients
+/// that failed together do not retry together.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     min: Duration,
@@ -20,25 +20,25 @@ impl Backoff {
         Self { min, max, tries: 0, rng }
     }
 
-    /// The next wait.
+    /// Returns the next delay.
     pub(crate) fn next(&mut self) -> Duration {
         let step = step(self.min, self.max, self.tries);
         self.tries = self.tries.saturating_add(1);
         jitter(step, &mut self.rng)
     }
 
-    /// Something worked: begin anew.
+    /// Returns to the minimum delay after a success.
     pub(crate) fn reset(&mut self) {
         self.tries = 0;
     }
 }
 
-/// min · 2^tries, at most max.
+/// Returns `min` · 2^`attempts`, capped at `max`.
 pub(crate) fn step(min: Duration, max: Duration, tries: u32) -> Duration {
     min.saturating_mul(1 << tries.min(20)).min(max)
 }
 
-/// Between half of `step` and all of it.
+/// Returns a random duration between half of `delay` and `delay`.
 pub(crate) fn jitter(step: Duration, rng: &mut StdRng) -> Duration {
     let whole = u64::try_from(step.as_micros()).unwrap_or(u64::MAX);
     Duration::from_micros(rng.random_range(whole / 2..=whole))

@@ -1,4 +1,5 @@
-//! Batches that are encoded already, published as they are: for programs that copy logs. All others want a [`Publisher`](crate::Publisher).
+//! Publishes pre-encoded batches unchanged, for applications that copy logs. Others should use a
+//! [`Publisher`](crate::Publisher).
 
 use bytes::Bytes;
 use meridian_types::{Lane, Offset, Partition, StreamId};
@@ -64,7 +65,7 @@ impl Client {
     }
 }
 
-/// One try.
+/// Makes one attempt to publish all batches.
 async fn send(
     channel: Channel,
     requests: Vec<v1::PublishBatchesRequest>,
@@ -72,7 +73,7 @@ async fn send(
     let sent = requests.len();
     let mut coming = events(channel).publish_batches(tokio_stream::iter(requests)).await?.into_inner();
     let mut answers = Vec::with_capacity(sent);
-    // To the end: a call that is dropped before is reset, and nodes end connections that do so often.
+    // Read to the end, because dropping a call resets it and nodes close connections that reset often.
     while let Some(answer) = coming.message().await? {
         answers.push(answer);
     }

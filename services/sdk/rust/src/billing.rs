@@ -1,4 +1,4 @@
-//! Who uses what, what it costs, and how much anybody may use: organisations, quotas, budgets, rate cards, usage, invoices.
+//! Admin calls for billing: organisations, quotas, budgets, rate cards, usage and invoices.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use crate::{Admin, SdkError};
 
 type Billing = BillingServiceClient<Channel>;
 
-/// A node may have all usage to read before it answers. One that is silent is given up sooner.
+/// A node may have to read all usage before responding. An unresponsive node is detected sooner.
 const READ_WITHIN: Duration = Duration::from_secs(600);
-/// An invoice of many tenants comes in one answer, with its file.
+/// An invoice for many tenants arrives in one response, together with its file.
 const ANSWER_BYTES: usize = 256 << 20;
 
 impl Admin {

@@ -1,6 +1,6 @@
-//! Calls that may be made again as they are. `$admin.$service` is the method of `Admin` that tries a call of that service until it is answered.
+//! Macros for idempotent admin calls. `$admin.$service` is the `Admin` method that retries a call to that service.
 
-/// Makes one call.
+/// Makes one call, with retries.
 macro_rules! one {
     ($admin:ident.$service:ident, $call:ident, $request:expr) => {{
         let request = &$request;
@@ -13,7 +13,7 @@ macro_rules! one {
     }};
 }
 
-/// Reads all pages of an answer: the first one, with the rows of the others behind its own.
+/// Fetches all pages and returns the first response with the other pages' rows appended.
 macro_rules! whole {
     ($admin:ident.$service:ident, $call:ident, $request:expr, $rows:ident) => {{
         let mut request = $request;
@@ -28,7 +28,7 @@ macro_rules! whole {
     }};
 }
 
-/// Reads a list, page by page.
+/// Fetches all pages and returns only the rows.
 macro_rules! all {
     ($admin:ident.$service:ident, $call:ident, $request:expr, $rows:ident) => {
         Ok($crate::calls::whole!($admin.$service, $call, $request, $rows).$rows)

@@ -1,4 +1,5 @@
-//! Digests of many parts of lanes at once, off the disks of a region: for as long as that takes, and no longer than somebody there goes on.
+//! Requests digests of many lane ranges from a region's disks. There is no overall timeout as long as the region
+//! reports progress.
 
 use std::time::Duration;
 
@@ -15,9 +16,9 @@ use crate::client::ClusterClient;
 use crate::fault::{self, Fault};
 use crate::{Admin, RangeDigest, SdkError};
 
-/// Lanes that are asked for at once where each is a call of its own, so that several disks are busy and none is swamped.
+/// Concurrency when each lane needs its own call. It keeps several disks busy without overloading any.
 pub(crate) const LANES_AT_ONCE: usize = 4;
-/// How often a reading may break off before anything came of it: each time it begins anew.
+/// Maximum consecutive interruptions without a new digest. Each one restarts the reads.
 const BREAKS: u32 = 3;
 
 /// A range of a lane: the frames whose first offset is in `[start, end)`.
@@ -40,14 +41,14 @@ pub struct Digested {
     pub bytes: u64,
 }
 
-/// What became of the ranges so far.
+/// The results received so far, one slot per range.
 struct Found {
     digests: Vec<Option<Result<RangeDigest, SdkError>>>,
-    /// When something moved last.
+    /// When a progress report or digest last arrived.
     moved: Instant,
-    /// How often it broke off since a digest came.
+    /// Number of interruptions since the last digest.
     breaks: u32,
-    /// Digests of batches are wanted, and not of frames.
+    /// Whether batch digests were requested instead of frame digests.
     of_batches: bool,
 }
 
@@ -60,7 +61,7 @@ impl Found {
         self.digests.iter().enumerate().filter(|(_, found)| found.is_none()).map(|(at, _)| at).collect()
     }
 
-    /// Takes what is said of the `asked` ones. Why the last of them is not to be had now, if one is not.
+    /// Records a response for the `requested` ranges. Returns the reason if one of them is currently unavailable.
     fn take(&mut self, asked: &[usize], answer: v1::DigestLanesResponse) -> Option<String> {
         let mut lacking = None;
         let is_news = answer.digests.is_empty();
@@ -87,7 +88,7 @@ impl Found {
         lacking
     }
 
-    /// Whether the rest is asked for again: none of it was refused, and something has moved lately.
+    /// Whether to request the missing ranges again: the fault is retryable and there has been recent progress.
     fn goes_on(&mut self, broke: Option<&Fault>, patience: Duration) -> bool {
         let is_worth_it = match broke {
             None => true,
@@ -105,18 +106,18 @@ impl Found {
     }
 }
 
-/// What tells how far digests are, and waits for them.
+/// Collects digests with retries and reports progress.
 struct Waiting<'a> {
-    /// For messages.
+    /// The client's endpoints, for error messages.
     endpoints: &'a str,
-    /// For how long nothing may come.
+    /// How long to wait without any response.
     patience: Duration,
     backoff: Backoff,
     told: &'a (dyn Fn(Digested) + Sync),
 }
 
 impl Waiting<'_> {
-    /// Takes what comes of the ranges that are missing, and opens another answer for those that still are.
+    /// Requests the missing ranges repeatedly until all have a result.
     async fn run<S, F>(mut self, found: &mut Found, open: impl Fn(Vec<usize>) -> F) -> Result<(), Stopped>
     where
         S: Stream<Item = Result<v1::DigestLanesResponse, Status>> + Unpin,
@@ -154,10 +155,10 @@ impl Waiting<'_> {
     }
 }
 
-/// Why digests are missing.
+/// The reason why collecting digests stopped early.
 #[derive(Debug)]
 enum Stopped {
-    /// The node takes one at a time.
+    /// The node is too old to digest several ranges in one call.
     Older,
     Failed(SdkError),
 }
@@ -168,13 +169,13 @@ impl From<SdkError> for Stopped {
     }
 }
 
-/// None: the node is of an older version.
+/// Starts the `DigestLanes` call. Yields `None` if the node does not support it.
 async fn open(
     mut cluster: ClusterClient,
     request: v1::DigestLanesRequest,
 ) -> Result<Response<Option<Streaming<v1::DigestLanesResponse>>>, Status> {
     match cluster.digest_lanes(request).await {
-        // With what says who answered.
+        // Preserve the metadata, which identifies the responding node.
         Err(status) if status.code() == Code::Unimplemented => {
             Ok(Response::from_parts(status.metadata().clone(), None, Extensions::default()))
         }
@@ -182,14 +183,14 @@ async fn open(
     }
 }
 
-/// What a node of version 0.1.0 comes to where digests of batches are wanted.
+/// The error for requesting batch digests from a node of version 0.1.0.
 fn digests_frames_alone() -> SdkError {
     SdkError::Protocol("the node runs an older version that does not support batch digests".to_owned())
 }
 
 impl Admin {
-    /// Computes the digests of several lane ranges from disk, and returns them in the same order. Calls `told` to
-    /// report progress.
+    /// Computes the digests of several lane ranges from disk, and returns them in the same order. Calls `on_progress`
+    /// to report progress.
     ///
     /// There is no overall timeout, but the call fails if the region sends nothing for
     /// [`ClientOptions::retry_for`](crate::ClientOptions::retry_for). Dropping the future cancels the reads on the
@@ -262,7 +263,7 @@ impl Admin {
     }
 }
 
-/// Some at a time, in their order.
+/// Runs the digests with bounded concurrency, reports progress, and returns the results in order.
 pub(crate) async fn one_by_one<E, F>(
     digests: impl Iterator<Item = F>,
     told: &(dyn Fn(Digested) + Sync),
@@ -297,7 +298,7 @@ mod tests {
 
     type Answer = Result<v1::DigestLanesResponse, Status>;
 
-    /// What comes when, of one answer after the other.
+    /// For each successive call, the responses and the delay before each.
     struct Server(Mutex<VecDeque<Vec<(Duration, Answer)>>>);
 
     const PATIENCE: Duration = Duration::from_secs(10);
@@ -331,7 +332,7 @@ mod tests {
         let waiting = Waiting { endpoints: "here", patience: PATIENCE, backoff, told: &told };
         let mut found = Found::new(ranges);
         let open = |_| {
-            // Once there is no more, somebody answers and says nothing.
+            // After the script ends, calls are accepted but get no response.
             let answers = server.0.lock().pop_front();
             let answers = answers.unwrap_or_else(|| vec![(Duration::MAX, progress(0))]);
             let answers = stream::iter(answers).then(async |(after, answer)| {
@@ -370,7 +371,7 @@ mod tests {
         let lacking = Outcome::Unreachable("an election".to_owned());
         let first = vec![(moment, end(vec![digest(0, 5), (1, lacking), digest(2, 7)]))];
         let broken = vec![(moment, Err(Status::unavailable("it restarts")))];
-        // The only one that is missing is the first of what is asked for then.
+        // The retry requests only the missing range, which therefore has index 0.
         let last = vec![(moment, end(vec![(0, Outcome::Damaged("its index".to_owned()))]))];
         let (found, ended, _) = ask(3, vec![first, broken, last]).await;
         assert!(ended.is_ok(), "{ended:?}");

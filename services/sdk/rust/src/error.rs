@@ -1,4 +1,4 @@
-//! What can go wrong with a call.
+//! The error type of calls to the cluster.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a failed call means: try again, or give up. Pure.
+//! Classifies failed calls as retryable or final.
 
 use std::time::Duration;
 
@@ -7,41 +7,42 @@ use tonic::{Code, Status};
 
 use crate::SdkError;
 
-/// What to do about a failure.
+/// A failure, classified by whether to retry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// Another try may work.
+    /// Another attempt may succeed.
     Retry {
-        /// Not before this, if the server said so.
+        /// The minimum delay that the server requested.
         after: Option<Duration>,
-        /// What the server called it; none where the connection broke.
+        /// The server's reason, or `None` if the connection broke.
         reason: Option<Reason>,
-        /// What happened, for people.
+        /// Human-readable description.
         text: String,
     },
-    /// No other try will end differently.
+    /// The server rejected the request, and retrying cannot help.
     Refused(ApiError),
-    /// Not from Meridian, and final.
+    /// A final error that does not come from Meridian's API.
     Foreign { code: Code, message: String },
 }
 
-/// Why a node is not reached, where somebody must see to it: trying again alone changes nothing.
+/// A connection failure that needs an operator, since retrying alone cannot fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what}")]
 pub(crate) struct Barred {
-    /// What to do about it.
+    /// Describes the problem and its remedy.
     pub what: String,
-    /// The node does not take this client's certificate, or that has expired: who was taken in before is so no more.
+    /// Whether the client's own certificate was rejected or has expired, which also locks out a client that connected
+    /// before.
     pub is_own: bool,
 }
 
-/// Judges a status.
+/// Classifies a gRPC status.
 pub(crate) fn of_status(status: &Status) -> Fault {
     if let Some(error) = ApiError::from_status(status) {
         return of_error(error, status.code());
     }
     match status.code() {
-        // What the transport makes of a connection that breaks depends on when it breaks.
+        // The code of a broken connection depends on when it broke.
         code if is_passing(code) || matches!(code, Code::Unknown | Code::Internal | Code::Cancelled) => {
             Fault::broken(text_of(status))
         }
@@ -55,13 +56,13 @@ pub(crate) fn of_status(status: &Status) -> Fault {
     }
 }
 
-/// Judges an error inside a stream of answers.
+/// Classifies an error embedded in a response stream.
 pub(crate) fn of_message(message: &v1::Error) -> Fault {
     let code = i32::try_from(message.code).map_or(Code::Unknown, Code::from_i32);
     of_error(ApiError::from_message(message), code)
 }
 
-/// The code is the sender's, so that a reason which this build does not know is judged too.
+/// Classifies by the sender's code, which also works for reasons that this build does not know.
 fn of_error(error: ApiError, code: Code) -> Fault {
     if is_passing(code) {
         Fault::Retry { after: error.retry_after, reason: Some(error.reason), text: error.to_string() }
@@ -70,7 +71,7 @@ fn of_error(error: ApiError, code: Code) -> Fault {
     }
 }
 
-/// A transport's status says little itself; its sources say what happened.
+/// Formats a status with its chain of sources, since a transport status says little by itself.
 pub(crate) fn text_of(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = std::error::Error::source(status);
@@ -85,12 +86,12 @@ pub(crate) fn text_of(status: &Status) -> String {
 }
 
 impl Fault {
-    /// A connection that broke, or on which nothing comes.
+    /// Builds the fault for a connection that broke or timed out.
     pub(crate) fn broken(text: impl Into<String>) -> Self {
         Self::Retry { after: None, reason: None, text: text.into() }
     }
 
-    /// The error of a caller that gives up now.
+    /// Converts the fault into the error to return when no more retries follow.
     pub(crate) fn give_up(self, endpoints: &str, waited: Duration) -> SdkError {
         let endpoints = endpoints.to_owned();
         match self {

@@ -1,4 +1,4 @@
-//! Consumer groups from outside: made, looked at, set to another place, deleted. Who reads as a member of one needs none of this.
+//! Admin calls that create, inspect, reset and delete consumer groups. Group members need none of them.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +39,7 @@ impl Admin {
             async move { groups.create_group(request).await }
         };
         let answer = self.ask_groups(call).await?;
-        // A try that broke off may have been the one that made it.
+        // An interrupted attempt may have created the group.
         let is_new = !answer.value.existed || answer.retried;
         Ok((known(answer.value.group)?, is_new))
     }
@@ -222,7 +222,7 @@ impl Admin {
             let again = again.swap(true, std::sync::atomic::Ordering::Relaxed);
             async move {
                 match groups.delete_group(request).await {
-                    // A try that broke off deleted it.
+                    // An interrupted attempt already deleted the group.
                     Err(status) if again && is_not_found(&status) => {
                         Ok(Response::new(v1::DeleteGroupResponse {}))
                     }

@@ -104,7 +104,7 @@ pub use stalls::StalledTransactions;
 pub use tls::{CertificateError, TlsOptions};
 pub use trace::Trace;
 
-/// The manual's programs are compiled as they stand there.
+/// Compiles the manual's code examples as doc tests.
 #[cfg(doctest)]
 mod manual {
     #[doc = include_str!("../../../../docs/develop/groups.md")]

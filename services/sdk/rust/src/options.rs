@@ -1,14 +1,14 @@
-//! What a caller may set. Every default is meant to be kept.
+//! Options for clients, publishers and consumers. The defaults suit most applications.
 
 use std::time::Duration;
 
 use meridian_batch::Codec;
 use meridian_types::{Cursor, TenantName, Timestamp};
 
-/// How long an application may take for an event until it is thought to be stuck, unless it says so.
+/// The default time that an application may spend on an event before it counts as stuck.
 pub(crate) const MAX_HANDLING: Duration = Duration::from_secs(5 * 60);
 
-/// Builder methods, each of which sets the field of its name.
+/// Generates builder methods that each set the field of the same name.
 macro_rules! setters {
     ($($(#[$text:meta])* $field:ident($value:ident: $type:ty);)+) => {
         $(

@@ -1,5 +1,5 @@
-//! Work queues from outside: made and set, asked about an event, driven anew. Who works on one needs none of this. What they share with other
-//! groups, as being listed, reset and deleted, is in `groups_admin`.
+//! Administration of work queues: create, configure, inspect an event and redrive. Operations shared with other groups,
+//! such as list, reset and delete, are in `groups_admin`.
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -48,7 +48,7 @@ impl Admin {
             async move { queues.put_queue(request).await }
         };
         let answer = self.ask_queues(call).await?;
-        // A try that broke off may have been the one that made it.
+        // After a retry, the interrupted attempt may have created the queue.
         let is_new = !answer.value.existed || answer.retried;
         let settings = answer.value.settings;
         let settings = settings.ok_or_else(|| SdkError::Protocol("missing field settings".to_owned()))?;
@@ -106,7 +106,8 @@ impl Admin {
         Ok(self.ask_queues(call).await?.value)
     }
 
-    /// The cursor of each lane's first batch with an event of this time or later: a queue begins at a cursor, and a subscription says it.
+    /// Returns the cursor of each lane's first batch with an event at or after `time_ms`. A queue must start at a
+    /// cursor, so this opens a subscription to resolve the time.
     async fn place_at(&self, stream: &v1::StreamRef, time_ms: u64) -> Result<Bytes, SdkError> {
         let start = v1::SubscribeStart {
             stream: Some(stream.clone()),
@@ -116,7 +117,7 @@ impl Admin {
         };
         let start = v1::SubscribeRequest { request: Some(subscribe_request::Request::Start(start)) };
         let call = |channel| {
-            // It stays open until the answer is there.
+            // Keep the request stream open until the response arrives.
             let requests = stream::iter([start.clone()]).chain(stream::pending());
             async move {
                 let mut answers = events(channel).subscribe(requests).await?.into_inner();

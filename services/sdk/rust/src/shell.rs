@@ -1,15 +1,15 @@
-//! What the tasks around the pure cores share.
+//! Helpers shared by the async tasks that drive the pure state machines.
 
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 
-/// By Tokio's clock, which tests can move.
+/// Returns the current time on Tokio's clock, which tests can advance.
 pub(crate) fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
-/// The end of a call, if there is one. Dropping the future loses nothing.
+/// Awaits `call` and clears it. Never completes if it is `None`. Cancel safe.
 pub(crate) async fn end_of<T>(call: &mut Option<BoxFuture<'static, T>>) -> T {
     match call {
         None => std::future::pending().await,
@@ -21,12 +21,12 @@ pub(crate) async fn end_of<T>(call: &mut Option<BoxFuture<'static, T>>) -> T {
     }
 }
 
-/// As the wire has times.
+/// Converts a duration to milliseconds for the wire, saturating at `u64::MAX`.
 pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Where this runs, for people: the machine's name, or the pod's.
+/// Returns the name of the machine or pod, for display.
 pub(crate) fn host() -> String {
     let name = std::env::var("HOSTNAME").ok();
     let name = name.or_else(|| std::fs::read_to_string("/proc/sys/kernel/hostname").ok());

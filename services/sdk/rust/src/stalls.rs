@@ -1,4 +1,4 @@
-//! Passes on what a node says of stalled transactions: to the log, and to whoever watches.
+//! Forwards a node's reports of stalled transactions to the log and to a watch channel.
 
 use meridian_wire::v1::StalledTransaction;
 use tokio::sync::watch;

@@ -1,4 +1,4 @@
-//! Whom a client trusts, and the certificate that it shows.
+//! Client TLS options: trusted CAs and the client certificate.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! The trace that an event belongs to, in its headers `traceparent` and `tracestate` (W3C Trace Context).
+//! An event's W3C Trace Context, carried in its `traceparent` and `tracestate` headers.
 
 use meridian_batch::{Header, NoTraceContext, TRACEPARENT, TRACESTATE, TraceContext};
 
@@ -40,7 +40,7 @@ impl Trace {
         &self.state
     }
 
-    /// Writes it into the headers of an event. One that has a `traceparent` already keeps it.
+    /// Appends the trace headers, unless `headers` already has a `traceparent`.
     pub(crate) fn add_to(&self, headers: &mut Vec<Header>) {
         if headers.iter().any(|header| header.key == TRACEPARENT) {
             return;
@@ -85,7 +85,7 @@ mod with_opentelemetry {
                 SpanId::from_bytes(span_id.to_be_bytes()),
                 TraceFlags::new(flags),
                 true,
-                // What does not read is nobody's.
+                // Ignore an invalid `tracestate`.
                 self.state.parse().unwrap_or_else(|_| TraceState::default()),
             ))
         }

@@ -1,9 +1,9 @@
-//! What tries come to while nothing works, and which of that helps most. Pure.
+//! Tracks the errors of failed attempts, and selects the most informative one to report.
 
 use crate::client::NodeIndex;
 use crate::fault::Fault;
 
-/// What the last try at each node came to.
+/// The latest error of each node, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Troubles(Vec<Trouble>);
 
@@ -11,19 +11,19 @@ pub(crate) struct Troubles(Vec<Trouble>);
 struct Trouble {
     node: NodeIndex,
     text: String,
-    /// The node itself said so: it is there, and cannot do it yet.
+    /// True if the node itself returned the error, so it is reachable but not ready.
     is_told: bool,
 }
 
 impl Troubles {
-    /// A try at a node failed, and may work another time.
+    /// Records a failed attempt at `node`, if the failure is retryable.
     pub(crate) fn note(&mut self, node: NodeIndex, fault: &Fault) {
         if let Fault::Retry { text, reason, .. } = fault {
             self.put(Trouble { node, text: text.clone(), is_told: reason.is_some() });
         }
     }
 
-    /// A node refused something for now.
+    /// Records a transient rejection by `node`.
     pub(crate) fn refused(&mut self, node: NodeIndex, text: String) {
         self.put(Trouble { node, text, is_told: true });
     }
@@ -33,17 +33,17 @@ impl Troubles {
         self.0.push(trouble);
     }
 
-    /// Something works again.
+    /// Forgets all errors after a success.
     pub(crate) fn clear(&mut self) {
         self.0.clear();
     }
 
-    /// The last that a node said; where none says anything, what the last try came to.
+    /// Returns the latest error that a node returned, or else the latest connection error.
     pub(crate) fn text(&self) -> Option<&str> {
         self.told().or_else(|| self.0.last().map(|trouble| trouble.text.as_str()))
     }
 
-    /// The last that a node said.
+    /// Returns the latest error that a node returned.
     pub(crate) fn told(&self) -> Option<&str> {
         self.0.iter().rfind(|trouble| trouble.is_told).map(|trouble| trouble.text.as_str())
     }
@@ -66,7 +66,7 @@ mod tests {
         troubles.note(other, &of_status(&ApiError::new(Reason::NotReady, "no majority").into()));
         troubles.note(one, &Fault::broken("connection refused"));
         assert_eq!(troubles.text(), Some("NOT_READY: no majority"));
-        // It is gone since.
+        // The second node goes down.
         troubles.note(other, &Fault::broken("connection reset"));
         assert_eq!((troubles.text(), troubles.told()), (Some("connection reset"), None));
         troubles.clear();

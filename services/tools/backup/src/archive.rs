@@ -1,4 +1,4 @@
-//! The backups of one cluster in a place: which there are, and what they are made of.
+//! Lists, reads and writes the manifests and packs of one cluster's backups in a location.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
@@ -12,15 +12,15 @@ use crate::manifest::{FORMAT, Manifest, PackEntry, StreamEntry, Unread, newer};
 use crate::pack::{self, Contents, Pack};
 use crate::{BackupError, Place, chain, started};
 
-/// Says whose backups these are.
+/// The file that identifies the cluster that the backups belong to.
 const MARKER: &str = "meridian-backup.json";
 const BACKUPS: &str = "backups";
 const STREAMS: &str = "streams";
-/// So much of a pack is read at first for its contents.
+/// The size of the first read from a pack when only its index is needed.
 const START: u64 = 64 * 1024;
-/// Packs that are fetched at once: while one is read the next one comes.
+/// The number of objects fetched concurrently, so that the next one downloads while one is processed.
 const AHEAD: usize = 2;
-/// Packs of which the first bytes alone are read at once.
+/// The number of pack indexes that are read concurrently.
 const AT_ONCE: usize = 16;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -36,11 +36,11 @@ pub(crate) struct Archive {
     pub cluster: String,
 }
 
-/// The packs that are there, by stream.
+/// The packs present in a location, by stream.
 pub(crate) type Packs = BTreeMap<StreamId, BTreeSet<PackEntry>>;
 
 impl Archive {
-    /// Those of this cluster, or the first ones in an empty place.
+    /// Opens the archive of `cluster`, or creates one if the location is empty.
     pub async fn of_cluster(place: &Place, cluster: &str) -> Result<Self, BackupError> {
         let name = place.name();
         let archive = match Self::find(place).await? {
@@ -54,7 +54,7 @@ impl Archive {
                     return Err(BackupError::Input(message));
                 }
                 let marker = Marker { format: FORMAT, cluster: cluster.to_owned() };
-                let bytes = serde_json::to_vec(&marker).expect("a marker is JSON");
+                let bytes = serde_json::to_vec(&marker).expect("a marker serialises to JSON");
                 place.write_new(MARKER, bytes.into()).await?;
                 Self { place: place.clone(), cluster: cluster.to_owned() }
             }
@@ -68,7 +68,7 @@ impl Archive {
         )))
     }
 
-    /// Those that are there.
+    /// Opens an existing archive.
     pub async fn open(place: &Place) -> Result<Self, BackupError> {
         let none =
             || BackupError::Input(format!("{} contains no backups: {MARKER} is missing", place.name()));
@@ -85,7 +85,7 @@ impl Archive {
         Ok(Some(Self { place: place.clone(), cluster: marker.cluster }))
     }
 
-    /// The numbers of the whole backups, rising.
+    /// Returns the numbers of the completed backups in ascending order.
     pub async fn numbers(&self) -> Result<Vec<u64>, BackupError> {
         let found = self.place.list(BACKUPS).await?.into_iter();
         let mut numbers: Vec<u64> =
@@ -94,7 +94,7 @@ impl Archive {
         Ok(numbers)
     }
 
-    /// The last whole backup, or that of this number; none: there is none yet.
+    /// Reads the manifest of backup `number`, or of the latest backup. Returns `None` if there is no backup yet.
     pub async fn backup(&self, number: Option<u64>) -> Result<Option<Manifest>, BackupError> {
         let numbers = self.numbers().await?;
         if let Some(number) = number.filter(|number| !numbers.contains(number)) {
@@ -117,7 +117,7 @@ impl Archive {
         let bytes = self.place.read(&name).await?.unwrap_or_default();
         let place = self.place.name();
         Manifest::read(&bytes).map_err(|why| match why {
-            // What only it needs would be pruned if it was taken away.
+            // If the file were removed, the packs that only it needs would be pruned.
             Unread::Newer(format) => BackupError::Input(format!(
                 "{name} in {place}: {}. Do not remove the file; you can restore earlier backups with --backup",
                 newer(format)
@@ -130,7 +130,7 @@ impl Archive {
         })
     }
 
-    /// The backups of these numbers, in their order.
+    /// Reads the manifests of the given backups, in order.
     pub fn manifests<I: IntoIterator<Item = u64>>(
         &self,
         numbers: I,
@@ -143,7 +143,7 @@ impl Archive {
         stream::iter(numbers).map(read).buffered(AHEAD)
     }
 
-    /// The last whole backup, or that of this number.
+    /// Reads the manifest of backup `number`, or of the latest backup. Fails if there is no backup yet.
     pub async fn existing(&self, number: Option<u64>) -> Result<Manifest, BackupError> {
         let none = || {
             let name = self.place.name();
@@ -154,10 +154,11 @@ impl Archive {
         self.backup(number).await?.ok_or_else(none)
     }
 
-    /// Makes a backup one. Nothing of it is written after this.
+    /// Completes a backup by writing its manifest, which must be the backup's last write.
     pub async fn seal(&self, manifest: &Manifest) -> Result<(), BackupError> {
         let (name, place) = (manifest_name(manifest.number), self.place.name());
-        // Its number may be free again: taken by a backup that was pruned, and then packs of this one may be gone, too.
+        // The number may be free only because another backup took it and was pruned. This backup's packs may then be
+        // gone too.
         let is_next = self.numbers().await?.last().is_none_or(|last| *last < manifest.number);
         if is_next && self.place.write_new(&name, manifest.to_bytes()).await? {
             return Ok(());
@@ -169,7 +170,7 @@ impl Archive {
         )))
     }
 
-    /// All packs, also those that belong to no whole backup.
+    /// Lists all packs, including those that belong to no completed backup.
     pub async fn packs(&self) -> Result<Packs, BackupError> {
         let mut packs = Packs::new();
         for (name, bytes) in self.place.list(STREAMS).await? {
@@ -179,7 +180,6 @@ impl Archive {
         Ok(packs)
     }
 
-    /// Stores a pack.
     pub async fn write(
         &self,
         stream: StreamId,
@@ -189,7 +189,7 @@ impl Archive {
         self.place.write(&pack_name(stream, entry), bytes.into()).await
     }
 
-    /// Says which pack of a stream is to be there and is not, if there is one.
+    /// Describes the first pack of `stream` that is missing from `stored`, if there is one.
     pub fn missing(&self, stream: &StreamEntry, there: &Packs) -> Option<String> {
         let there = there.get(&stream.id);
         let lost = stream.packs.iter().find(|pack| there.is_none_or(|there| !there.contains(pack)))?;
@@ -197,7 +197,7 @@ impl Archive {
         Some(format!("{name} in {} is missing or truncated", self.place.name()))
     }
 
-    /// Says whether a pack that is there is not what was written.
+    /// Reads a pack and returns an error message if it differs from what was written.
     pub async fn altered(&self, stream: StreamId, entry: &PackEntry) -> Result<Option<String>, BackupError> {
         let (place, name, entry) = (self.place.clone(), pack_name(stream, entry), entry.clone());
         started(tokio::spawn(async move {
@@ -208,7 +208,8 @@ impl Archive {
         .await
     }
 
-    /// What an interrupted run has stored of a stream for this backup, behind the pack of this BLAKE3.
+    /// Returns the packs that an interrupted run stored for this stream and backup, following the pack whose BLAKE3
+    /// hash is `after`.
     pub async fn left_behind(
         &self,
         stream: StreamId,
@@ -226,11 +227,11 @@ impl Archive {
         let left = there.get(&stream).into_iter().flatten().filter(|entry| entry.backup == backup);
         let packs: Vec<Option<_>> =
             stream::iter(left.cloned().map(read)).buffered(AT_ONCE).try_collect().await?;
-        // One that cannot be read is copied again.
+        // An unreadable pack is skipped, so its events are copied again.
         Ok(chain::longest(after, packs.into_iter().flatten().collect()))
     }
 
-    /// What a pack says that it holds; none: it is no pack. Whether that is so is not looked at.
+    /// Reads a pack's index without verifying it against the batches. Returns `None` if the object is not a pack.
     pub async fn contents(
         &self,
         stream: StreamId,
@@ -245,7 +246,8 @@ impl Archive {
         Ok(pack::contents(&start).ok())
     }
 
-    /// The packs of a stream, in order. An inner error: that one is not what was written, or does not go on where the one before ends.
+    /// Reads the packs of a stream in order. An inner error means that a pack is corrupt, or does not continue the
+    /// previous one.
     pub fn read<'a>(
         &'a self,
         stream: &'a StreamEntry,
@@ -262,7 +264,7 @@ impl Archive {
         stream::iter(stream.packs.iter().zip(before)).map(read).buffered(AHEAD)
     }
 
-    /// Removes backups, then packs.
+    /// Removes the manifests of `backups`, and then `packs`.
     pub async fn remove(&self, backups: &[u64], packs: &[(StreamId, PackEntry)]) -> Result<(), BackupError> {
         self.place.remove(backups.iter().map(|number| manifest_name(*number))).await?;
         self.place.remove(packs.iter().map(|(stream, entry)| pack_name(*stream, entry))).await
@@ -287,7 +289,7 @@ fn checked(
     Ok(pack)
 }
 
-/// The bytes of a pack, if they are those that were written.
+/// Returns a pack's bytes if their length and hash match `entry`.
 fn as_written(entry: &PackEntry, bytes: Option<Bytes>) -> Result<Bytes, String> {
     let bytes = bytes.ok_or("the file is missing")?;
     if bytes.len() as u64 != entry.bytes || blake3::hash(&bytes).to_hex().as_str() != entry.blake3 {
@@ -304,7 +306,7 @@ fn pack_name(stream: StreamId, entry: &PackEntry) -> String {
     format!("{STREAMS}/{stream}/{:08}-{}", entry.backup, entry.blake3)
 }
 
-/// What a name below `streams/` says.
+/// Parses an object name under `streams/`.
 fn named(name: &str, bytes: u64) -> Option<(StreamId, PackEntry)> {
     let (stream, pack) = name.split_once('/')?;
     let (backup, blake3) = pack.split_once('-')?;

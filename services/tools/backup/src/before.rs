@@ -1,7 +1,7 @@
-//! The backup before: what the next one builds on, and what it takes over unread. Pure.
+//! The previous backup, which the next one builds on and copies inaccessible entries from.
 //!
-//! A key that is not shown a stream cannot tell whether it is gone, and [`prune`](crate::prune) removes what no backup names that stays. So only
-//! what is gone for certain is left out.
+//! Credentials that cannot see a stream cannot tell whether it was deleted, and [`prune`](crate::prune) removes data
+//! that no retained backup refers to. A stream is therefore left out only if it was certainly deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,25 +13,23 @@ use crate::manifest::{Access, Manifest, StreamEntry};
 use crate::share_groups::ShareGroups;
 use crate::terms::Terms;
 
-/// See the module.
+/// The parts of the latest manifest that the next backup needs.
 #[derive(Default)]
 pub(crate) struct Before {
-    /// Its number; 0: there is none.
+    /// The backup's number, or 0 if there is no backup yet.
     pub number: u64,
-    /// Its tenants.
     pub tenants: Vec<String>,
-    /// Who may do what, and the backup that has read it.
+    /// The access control entries, and the number of the backup that read them.
     pub access: Option<(Access, u64)>,
-    /// Its organisations, quotas, budgets and rate cards.
+    /// The organisations, quotas, budgets and rate cards.
     pub terms: Option<Terms>,
     /// The settings of its share groups, by tenant.
     pub share_groups: BTreeMap<String, ShareGroups>,
-    /// Its streams.
     pub streams: BTreeMap<StreamId, StreamEntry>,
 }
 
 impl Before {
-    /// The last backup, if there is one.
+    /// Creates the state from the latest manifest, if there is one.
     pub fn new(last: Option<Manifest>) -> Self {
         let Some(last) = last else { return Self::default() };
         let access_as_of = last.access_as_of.unwrap_or(last.number);
@@ -45,12 +43,12 @@ impl Before {
         }
     }
 
-    /// Takes out the streams that the cluster did not list.
+    /// Removes and returns the streams that the cluster did not list.
     pub fn take_unlisted(&mut self, listed: &BTreeSet<StreamId>) -> Vec<StreamEntry> {
         self.streams.extract_if(.., |id, _| !listed.contains(id)).map(|(_, entry)| entry).collect()
     }
 
-    /// A stream that was not listed, as the next backup is to have it, by what the cluster says of its name; none: it is gone.
+    /// Returns the next backup's entry for an unlisted stream, or `None` if `lookup` shows that it was deleted.
     pub fn take_over(
         number: u64,
         entry: StreamEntry,
@@ -60,10 +58,10 @@ impl Before {
     }
 }
 
-/// Whether a stream is gone, by what the cluster says of its name.
+/// Returns whether a stream was deleted, given the result of looking up its name.
 fn is_gone(id: StreamId, said: Result<v1::Stream, BackupError>) -> Result<bool, BackupError> {
     match said {
-        // Ids rise: a later stream has the name.
+        // Ids increase, so a higher id means that a newer stream has taken the name.
         Ok(stream) => Ok(stream.id > id.0),
         Err(error) if error.is_gone() => Ok(true),
         Err(error) if error.is_denied() => Ok(false),

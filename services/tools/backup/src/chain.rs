@@ -1,7 +1,7 @@
-//! Which of the packs that were left behind belong together. Pure.
+//! Selects a consistent chain from the packs that interrupted runs left behind.
 //!
-//! Each names the one before it. Of runs that went on at once, each has a chain of its own: packs of two, one after the other, would lack what
-//! lies between them.
+//! Each pack names its predecessor. Concurrent runs have separate chains, and mixing their packs would leave events
+//! out.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -10,13 +10,14 @@ use crate::pack::Contents;
 
 type Pack = (PackEntry, Contents);
 
-/// The longest chain that goes on behind the pack of this BLAKE3; none: that begins the stream.
+/// Returns the longest chain that follows the pack whose BLAKE3 hash is `after`, or that starts the stream if `after`
+/// is `None`.
 pub(crate) fn longest(after: Option<&str>, packs: Vec<Pack>) -> Vec<Pack> {
     let mut followers: HashMap<Option<String>, Vec<Pack>> = HashMap::new();
     for pack in packs {
         followers.entry(pack.1.after.clone()).or_default().push(pack);
     }
-    // All that can be reached, the nearest first, each with the place of the one before it.
+    // The reachable packs in breadth-first order, each with the index of its predecessor.
     let mut reached: Vec<(Option<usize>, Pack)> = Vec::new();
     let (mut blake3, mut before) = (after.map(str::to_owned), None);
     loop {
@@ -64,7 +65,7 @@ mod tests {
         assert_eq!(chosen(None, &[]), [""; 0]);
         assert_eq!(chosen(None, &[("a2", Some("a1")), ("a3", Some("a2"))]), [""; 0]);
         assert_eq!(chosen(Some("x"), &[("a1", None)]), [""; 0]);
-        // No digest makes a circle, but what lies in a folder may say anything.
+        // Real hashes cannot form a cycle, but files in a directory can contain anything.
         assert_eq!(chosen(Some("a"), &[("a", Some("b")), ("b", Some("a"))]), ["b", "a"]);
     }
 }

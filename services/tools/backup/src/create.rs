@@ -1,4 +1,5 @@
-//! `create`: reads what is new from the cluster, as its region stores it, and makes a backup of that and all before.
+//! Creates a backup: reads the new batches as the region stores them, and writes a manifest that covers them and all
+//! earlier ones.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -18,58 +19,59 @@ use crate::pack::{Contents, Lack, LaneName, Packer, Positions, Reached, Sealed};
 use crate::terms::Terms;
 use crate::{BackupError, EventsOf, Place, Progress, Told, filled_gaps, groups, started};
 
-/// Streams that the cluster is asked about at once.
+/// The number of streams that are queried concurrently.
 const ASKED_AT_ONCE: usize = 16;
-/// What to do if there is nothing whole to build on.
+/// The advice given when there is no intact backup to build on.
 const ANEW: &str = "Run `meridian backup create --full` to create a full backup";
-/// Why the end of a lane is left to the next backup.
+/// The reason why the end of a lane is left to the next backup.
 const STALLED: &str = "the events are blocked by a transaction whose region is unreachable; back up again once the region is \
  reachable, or after `meridian transaction skip`";
 const OPEN: &str = "the events are blocked by an open transaction; back up again once it has ended";
-/// Why a gap of an earlier backup stays.
+/// The reason why a gap in an earlier backup is not filled.
 const UNFILLED: &str = "cannot create an incremental backup: an earlier backup missed some events that are now available. \
  Adding those events would lose other events, which the cluster has since deleted. Run `meridian backup \
  create --full`, and keep the earlier backups";
 const UNCHECKED: &str =
     "cannot check whether the events missing from an earlier backup are now available; run the command again";
 
-/// What came of it.
+/// A summary of a newly created backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Created {
-    /// The backup's number in its place.
+    /// The backup's number in its location.
     pub number: u64,
     /// The cluster's id.
     pub cluster: String,
-    /// Streams in it.
+    /// The number of streams in the backup.
     pub streams: usize,
-    /// Consumer groups and work queues in it.
+    /// The number of consumer groups and work queues in the backup.
     pub groups: usize,
-    /// Those of them that this client is not shown: they are as the last backup has them that could read them.
+    /// The number of streams that this client cannot see. They are carried over from the last backup that could read
+    /// them.
     pub unseen: usize,
-    /// Events in it.
+    /// The total number of events in the backup.
     pub events: u64,
-    /// Those of them that were not there before.
+    /// The number of events that the previous backup did not have.
     pub new_events: u64,
-    /// Bytes of their batches.
+    /// The size of the new events' batches.
     pub new_bytes: u64,
-    /// What it does not have, and why; of events, what the one before did not lack already.
+    /// Messages on what the backup omits and why. Gaps that the previous backup already had are not repeated.
     pub lacking: Vec<String>,
-    /// Streams that lack events which the cluster has, or may have. `lacking` says which.
+    /// The number of streams that lack events which the cluster has or may have. `omissions` has the details.
     pub incomplete: usize,
-    /// Streams that the backup before has, and that were deleted from the cluster since.
+    /// The streams in the previous backup that have since been deleted from the cluster.
     pub deleted: Vec<EventsOf>,
-    /// By region, what others keep that came before all that this backup has of the same streams.
+    /// By region, the events retained there that are older than everything this backup has of the same streams.
     pub kept_elsewhere: BTreeMap<String, Vec<EventsOf>>,
-    /// Regions that do not say whether they keep such events.
+    /// The regions that did not report whether they retain older events.
     pub silent: Vec<String>,
 }
 
-/// Makes a backup of all streams that this client is shown, and of the catalog: of what is new since the last one, or, if it `is_full`, of
-/// everything anew. What else the last one has stays as it is there, unless it is gone from the cluster. `patience`: for how long nothing may
-/// come.
+/// Backs up the catalog and all streams that this client can see. Copies only new events, unless `is_full` is set.
+/// Other entries of the previous backup are carried over unless they were deleted from the cluster. `idle_timeout`
+/// limits the time without progress.
 ///
 /// # Errors
-/// [`BackupError`]. What was stored until then is taken up by the next one.
+/// [`BackupError`]. The next run reuses the packs stored so far.
 pub async fn create(
     place: &Place,
     client: &Client,
@@ -128,7 +130,7 @@ pub async fn create(
     tenants.extend(unseen.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()));
     tenants.extend(terms.iter().flat_map(Terms::tenants).cloned());
     if access_as_of.is_some() {
-        // Grants are for them.
+        // The carried-over grants refer to these tenants.
         tenants.extend(std::mem::take(&mut before.tenants));
     }
 
@@ -185,7 +187,7 @@ pub async fn create(
             Err(error) => return Err(error),
         };
         let Some(mut end) = end else {
-            // Its name may be another's by now, which the next backup has.
+            // The stream was deleted. If its name has been reused, the next backup covers the new stream.
             deleted.extend(last.as_ref().map(StreamEntry::all));
             continue;
         };
@@ -209,7 +211,7 @@ pub async fn create(
         told(Progress { streams: streams.len(), of_streams, events: made.new_events, bytes: made.new_bytes });
     }
 
-    // After the events, so that few are handled again after a restore.
+    // Save groups after the events, so that few events are redelivered after a restore.
     let with_streams: BTreeSet<String> =
         streams.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()).collect();
     for tenant in with_streams {
@@ -264,13 +266,13 @@ pub async fn create(
     Ok(made)
 }
 
-/// A client of the same nodes, for a tenant's streams.
+/// Returns a client of the same nodes for the streams of `tenant`.
 pub(crate) fn of_tenant(client: &Client, tenant: &str, patience: Duration) -> Result<Client, BackupError> {
     let tenant = TenantName::new(tenant).map_err(SdkError::from)?;
     Ok(client.with_options(ClientOptions { tenant, retry_for: patience, ..ClientOptions::default() })?)
 }
 
-/// The stream system/usage, if this client sees it, and whether the client may read it.
+/// Returns the stream system/usage if this client can see it, and whether the client may read it.
 async fn usage_stream(system: &Client) -> Result<Option<(v1::Stream, bool)>, BackupError> {
     let admin = system.admin();
     if !admin.list_tenants().await?.iter().any(|tenant| tenant.name == TenantName::system().as_str()) {
@@ -282,7 +284,7 @@ async fn usage_stream(system: &Client) -> Result<Option<(v1::Stream, bool)>, Bac
     Ok(Some((row, admin.check_access(None, "consume", &resource).await?.allowed)))
 }
 
-/// The tenants that a restore creates: all but `system`.
+/// Lists the tenants that a restore creates, which are all except `system`.
 async fn tenants(client: &Client) -> Result<Vec<String>, BackupError> {
     let mut tenants: Vec<String> =
         client.admin().list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
@@ -290,7 +292,7 @@ async fn tenants(client: &Client) -> Result<Vec<String>, BackupError> {
     Ok(tenants)
 }
 
-/// Of these streams of the last backup, which the cluster did not list, those that may still be there, and those that are gone.
+/// Splits the previous backup's unlisted streams into those that may still exist and those that were deleted.
 async fn unseen(
     last: u64,
     unlisted: Vec<StreamEntry>,
@@ -315,7 +317,7 @@ async fn unseen(
     Ok((there, gone))
 }
 
-/// None: this client may not see it.
+/// Reads service accounts, grants and home tenants. Returns `None` if this client lacks permission.
 async fn access(client: &Client) -> Result<Option<Access>, BackupError> {
     let admin = client.admin();
     let accounts = match admin.list_service_accounts().await {
@@ -325,7 +327,7 @@ async fn access(client: &Client) -> Result<Option<Access>, BackupError> {
     };
     let grants = admin.list_grants().await?.into_iter();
     let homes = match admin.list_home_tenants().await {
-        // An older node, which has none.
+        // Older nodes have no home tenants.
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
         homes => homes?,
     };
@@ -341,32 +343,32 @@ async fn access(client: &Client) -> Result<Option<Access>, BackupError> {
     }))
 }
 
-/// A stream that is being copied.
+/// Copies one stream into packs.
 struct Copying<'a> {
     archive: &'a Archive,
     id: StreamId,
-    /// The backup that is being made.
+    /// The number of the backup that is being created.
     backup: u64,
     positions: Positions,
     beginnings: Beginnings,
     packs: Vec<PackEntry>,
     lacking: Vec<Lack>,
-    /// Number of entries in `lacking` that an earlier backup has reported.
+    /// The number of entries in `gaps` that an earlier backup has reported.
     known_gaps: usize,
     deferred: Vec<Lack>,
     /// The entry whose last packs are copied again to fill a gap.
     earlier: Option<&'a StreamEntry>,
-    /// The cluster has dropped events that `earlier` has.
+    /// True if the cluster has deleted events that `earlier` has.
     has_lost_events: bool,
     packer: Packer,
-    /// The pack before is stored while the next one fills.
+    /// The upload of the previous pack, which runs while the next one fills.
     writing: Option<JoinHandle<Result<(), BackupError>>>,
     events: u64,
     bytes: u64,
 }
 
 impl<'a> Copying<'a> {
-    /// Begins where the last backup ended, or where an interrupted run for this one came to.
+    /// Resumes where the previous backup ended, or where an interrupted run of this backup stopped.
     async fn new(
         archive: &'a Archive,
         id: StreamId,
@@ -404,7 +406,7 @@ impl<'a> Copying<'a> {
         }
     }
 
-    /// Begins before the first pack of `earlier` that records one of the `filled` gaps.
+    /// Starts before the first pack of `earlier` that records one of the `filled` gaps.
     async fn rewound(
         archive: &'a Archive,
         backup: u64,
@@ -439,7 +441,8 @@ impl<'a> Copying<'a> {
         Ok(copying)
     }
 
-    /// Whether a rewound copy has all that the earlier backup has. If so, only the difference counts as new events.
+    /// Returns whether a rewound copy has everything that the earlier backup has. If so, only the difference counts as
+    /// new events.
     async fn replaces_earlier(&mut self) -> Result<bool, BackupError> {
         let Some(earlier) = self.earlier.filter(|_| !self.has_lost_events) else { return Ok(false) };
         if !self.packer.is_empty() {
@@ -454,7 +457,7 @@ impl<'a> Copying<'a> {
         Ok(earlier.lanes.iter().all(is_reached))
     }
 
-    /// The BLAKE3 of the last pack.
+    /// Returns the BLAKE3 hash of the last pack.
     fn end(&self) -> Option<&str> {
         self.packs.last().map(|pack| pack.blake3.as_str())
     }
@@ -466,7 +469,7 @@ impl<'a> Copying<'a> {
         self.packs.push(entry);
     }
 
-    /// Refuses to go on behind a pack of an earlier backup that is not what was written. Those before it are left to `verify`.
+    /// Fails if the last pack of an earlier backup is corrupt. Packs before it are only checked by `verify`.
     async fn check_last(&self) -> Result<(), BackupError> {
         let Some(last) = self.packs.last().filter(|pack| pack.backup < self.backup) else { return Ok(()) };
         match self.archive.altered(self.id, last).await? {
@@ -475,7 +478,7 @@ impl<'a> Copying<'a> {
         }
     }
 
-    /// Copies what is new up to `end`.
+    /// Copies the new events up to `end`.
     async fn read(
         &mut self,
         client: &Client,
@@ -500,7 +503,7 @@ impl<'a> Copying<'a> {
             false => StartFrom::Cursor(self.positions.cursor(self.id)),
         };
         if !is_at_the_start {
-            // Lanes that the cursor does not name are read from offset 0 on, also if what comes first there was aborted.
+            // Lanes that are not in the cursor are read from offset 0, even if their first events were aborted.
             for lane in left.keys().map(|lane| LaneName::from(*lane)) {
                 if !self.positions.0.contains_key(&lane) {
                     self.beginnings.note(lane, Offset::ZERO);
@@ -531,7 +534,8 @@ impl<'a> Copying<'a> {
             if is_batch {
                 told(self.events, self.bytes);
             }
-            // The region says once where lanes begin. The next run would ask for those that it has no place in from offset 0 on.
+            // Record the lane starts, which the region reports only once. Otherwise the next run would read lanes
+            // without a position from offset 0.
             if std::mem::take(&mut is_at_the_start)
                 && let Some(cursor) = consumer.cursor()
             {
@@ -540,7 +544,7 @@ impl<'a> Copying<'a> {
             }
             if self.packer.is_full() {
                 self.store().await?;
-                // The store may have taken its time.
+                // Do not count the upload time against the timeout.
                 came = Instant::now();
             }
         }
@@ -565,7 +569,8 @@ impl<'a> Copying<'a> {
         }
     }
 
-    /// Stops waiting if one of the `open` transactions blocks a lane, and returns whether it did. Lanes that share keys with it wait too.
+    /// Stops waiting if one of the `open` transactions blocks a lane, and returns whether it did. All remaining lanes
+    /// are deferred, because they may share keys with it.
     fn defer_open(&mut self, open: &[(Lane, Offset)], left: &mut HashMap<Lane, Offset>) -> bool {
         let is_blocked = open.iter().any(|(lane, first)| left.get(lane).is_some_and(|end| first < end));
         if is_blocked {
@@ -580,7 +585,8 @@ impl<'a> Copying<'a> {
         is_blocked
     }
 
-    /// Takes what a reader is given. Whether that is a sign of what is waited for: what others publish meanwhile is none.
+    /// Adds a consumed item to the pack. Returns whether it counts as progress, which batches of already completed
+    /// lanes do not.
     fn add(&mut self, item: StoredItem, left: &mut HashMap<Lane, Offset>) -> bool {
         match item {
             StoredItem::Batch(batch) => {
@@ -606,7 +612,7 @@ impl<'a> Copying<'a> {
         }
     }
 
-    /// Has the pack stored. Until it is, at most one more is filled.
+    /// Seals the current pack and starts uploading it. At most one upload is in flight.
     async fn store(&mut self) -> Result<(), BackupError> {
         self.stored().await?;
         let after = self.end().map(str::to_owned);
@@ -669,14 +675,14 @@ impl<'a> Copying<'a> {
     }
 }
 
-/// A lane has come to `next`.
+/// Removes `lane` from `remaining` if `next` has reached its end.
 fn pass(left: &mut HashMap<Lane, Offset>, lane: Lane, next: Offset) {
     if left.get(&lane).is_some_and(|end| next >= *end) {
         left.remove(&lane);
     }
 }
 
-/// The error for lanes that deliver nothing, although no transaction blocks them.
+/// Builds the error for lanes that deliver nothing, although no transaction blocks them.
 fn stalled(
     name: &str,
     left: &HashMap<Lane, Offset>,

@@ -1,4 +1,4 @@
-//! Packs and backups in a folder, whoever was interrupted, ran at once, or pruned meanwhile.
+//! Tests of packs and backups in a directory, with interrupted runs, concurrent runs and pruning.
 
 use std::num::NonZeroUsize;
 
@@ -21,7 +21,7 @@ async fn archive(folder: &TempDir) -> Archive {
     Archive::of_cluster(&place(folder), "c").await.unwrap()
 }
 
-/// Begins to copy a stream for a backup.
+/// Starts copying a stream for a backup.
 async fn copying<'a>(
     archive: &'a Archive,
     id: StreamId,
@@ -32,7 +32,7 @@ async fn copying<'a>(
 }
 
 impl Copying<'_> {
-    /// Stores a pack.
+    /// Writes `batches` as one pack and waits until it is stored.
     async fn stores(&mut self, batches: &[StoredBatch]) {
         batches.iter().for_each(|batch| self.packer.add(batch, &self.positions));
         self.store().await.unwrap();
@@ -63,7 +63,7 @@ fn backup(number: u64, begun_at_ms: u64, streams: &[&StreamEntry]) -> Manifest {
     }
 }
 
-/// The offsets that a stream has of each partition; what is wrong with it.
+/// Reads a backed-up stream. Returns its offsets by partition, or the first error.
 async fn read(archive: &Archive, entry: &StreamEntry) -> Result<BTreeMap<u32, Vec<u64>>, String> {
     let packs: Vec<_> = archive.read(entry).try_collect().await.unwrap();
     let mut offsets: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
@@ -80,7 +80,7 @@ async fn read(archive: &Archive, entry: &StreamEntry) -> Result<BTreeMap<u32, Ve
 async fn two_that_ran_at_once_and_were_interrupted_leave_no_hole() {
     let folder = TempDir::new().unwrap();
     let archive = archive(&folder).await;
-    // One had read partition 0 alone, and the other partition 1.
+    // The two runs start with different partitions.
     let mut one = copying(&archive, STREAM, 1, None).await;
     let mut other = copying(&archive, STREAM, 1, None).await;
     one.stores(&[batch(0, 0, 10)]).await;
@@ -94,7 +94,7 @@ async fn two_that_ran_at_once_and_were_interrupted_leave_no_hole() {
     let all = BTreeMap::from([(0, vec![0, 1, 2]), (1, (0..9).collect())]);
     assert_eq!(read(&archive, &whole).await, Ok(all));
 
-    // A backup that mixed the two would be found out.
+    // Reading detects a backup that mixes the two chains.
     let mut mixed = whole.clone();
     mixed.packs[0] = one.packs[0].clone();
     assert!(read(&archive, &mixed).await.unwrap_err().contains("events are missing"));
@@ -115,7 +115,7 @@ async fn what_only_old_backups_need_goes_and_a_run_that_goes_on_misses_nothing()
     let gone = gone.ends().await;
     archive.seal(&backup(1, 1000, &[&first, &gone])).await.unwrap();
 
-    // Two make the second one, and one of them is first.
+    // Two runs create backup 2, and only one of them commits.
     let mut late = copying(&archive, STREAM, 2, Some(&first)).await;
     let mut second = copying(&archive, STREAM, 2, Some(&first)).await;
     late.stores(&[batch(0, 10, 1)]).await;
@@ -123,7 +123,7 @@ async fn what_only_old_backups_need_goes_and_a_run_that_goes_on_misses_nothing()
     let second = second.ends().await;
     archive.seal(&backup(2, 2000, &[&second])).await.unwrap();
 
-    // Another is being made: of the stream that is there, and of a new one.
+    // Backup 3 is in progress, with the existing stream and a new one.
     let mut third = copying(&archive, STREAM, 3, Some(&second)).await;
     third.stores(&[batch(0, 12, 3)]).await;
     let mut new = copying(&archive, StreamId(9), 3, None).await;
@@ -140,7 +140,7 @@ async fn what_only_old_backups_need_goes_and_a_run_that_goes_on_misses_nothing()
     let found = prunable(place, one).await.unwrap();
     assert_eq!(found.going(), [1]);
     assert_eq!(found.packs, [(STREAM, late.packs[1].clone()), (deleted, gone.packs[0].clone())]);
-    // As one that was killed has it; the next one removes the rest.
+    // Simulate a prune that was killed after removing the manifests. The next one removes the packs.
     archive.remove(&found.going(), &[]).await.unwrap();
     let found = prunable(place, one).await.unwrap();
     assert_eq!((found.going().len(), found.packs.len(), found.is_empty()), (0, 2, false));
@@ -149,7 +149,7 @@ async fn what_only_old_backups_need_goes_and_a_run_that_goes_on_misses_nothing()
     assert!(prunable(place, one).await.unwrap().is_empty());
     assert!(!folder.path().join("streams/8").exists());
 
-    // Whoever came too late does not take the number that is free again.
+    // The run that lost the race cannot take the number that pruning has freed.
     let late = late.ends().await;
     assert!(
         archive.seal(&backup(1, 1500, &[&late])).await.unwrap_err().to_string().contains("another process")
@@ -166,7 +166,7 @@ async fn what_only_old_backups_need_goes_and_a_run_that_goes_on_misses_nothing()
 async fn the_next_backup_goes_on_behind_what_was_dropped_before_the_first() {
     let folder = TempDir::new().unwrap();
     let archive = archive(&folder).await;
-    // Partition 0 has lost its beginning, partition 1 all that it had, and partition 2 never had anything.
+    // Partition 0 was trimmed in part, partition 1 entirely, and partition 2 never had events.
     let kept = batch(0, 8, 2);
     let origin = kept.lane.origin;
     let mut cursor = Cursor::start(STREAM);
@@ -194,7 +194,7 @@ async fn a_full_backup_begins_anew_and_frees_what_was_before() {
     first.stores(&[batch(0, 0, 10)]).await;
     let first = first.ends().await;
     archive.seal(&backup(1, 1000, &[&first])).await.unwrap();
-    // It was interrupted, and goes on.
+    // The full backup is interrupted and then resumed.
     let mut full = copying(&archive, STREAM, 2, None).await;
     full.stores(&[batch(0, 8, 2)]).await;
     let mut full = copying(&archive, STREAM, 2, None).await;
@@ -232,7 +232,7 @@ async fn what_a_narrower_key_is_not_shown_outlives_the_backups_that_have_read_it
     let found = prunable(&place(&folder), Keep::default()).await.unwrap();
     assert_eq!((found.going(), &found.packs[..]), (vec![1, 2], &[(deleted, first[2].packs[0].clone())][..]));
     prune(&found).await.unwrap();
-    // With a key that sees it, it goes on where it was.
+    // With credentials that can see the stream, the backup resumes where it stopped.
     let last = archive.existing(None).await.unwrap();
     assert_eq!((last.streams.len(), last.streams[1].as_of), (2, Some(1)));
     let mut again = copying(&archive, hidden, 4, Some(&last.streams[1])).await;
@@ -254,7 +254,7 @@ async fn the_last_whole_backup_stays_and_what_only_the_others_have_is_named() {
     gone.stores(&[batch(0, 0, 2)]).await;
     let gone = gone.ends().await;
     archive.seal(&backup(1, 1000, &[&first, &gone])).await.unwrap();
-    // The region had dropped the first events when they were copied anew.
+    // The region had deleted the first events by the time of the full backup.
     let mut full = copying(&archive, STREAM, 2, None).await;
     full.stores(&[batch(0, 7, 5)]).await;
     let full = full.ends().await;
@@ -266,7 +266,7 @@ async fn the_last_whole_backup_stays_and_what_only_the_others_have_is_named() {
     assert_eq!(prunable(place, keep(1)).await.unwrap().lost, lost);
     assert!(prunable(place, keep(2)).await.unwrap().lost.is_empty());
 
-    // A file of the last one is cut short.
+    // Truncate a pack of the latest backup.
     let file = folder.path().join(format!("streams/7/00000002-{}", full.packs[0].blake3));
     let bytes = std::fs::read(&file).unwrap();
     std::fs::write(&file, &bytes[1..]).unwrap();
@@ -274,7 +274,7 @@ async fn the_last_whole_backup_stays_and_what_only_the_others_have_is_named() {
     assert!(refused.contains("nothing was deleted") && refused.contains("create --full"), "{refused}");
     assert_eq!(archive.numbers().await.unwrap(), [1, 2]);
 
-    // With a whole one after it, the broken one does not count as one of two.
+    // Once a complete backup follows it, the damaged one does not count towards the two to keep.
     let mut third = copying(&archive, STREAM, 3, None).await;
     third.stores(&[batch(0, 7, 6)]).await;
     archive.seal(&backup(3, 3000, &[&third.ends().await])).await.unwrap();
@@ -288,7 +288,7 @@ async fn the_last_whole_backup_stays_and_what_only_the_others_have_is_named() {
 async fn offsets_that_transactions_took_are_not_taken_for_lost_events() {
     let folder = TempDir::new().unwrap();
     let archive = archive(&folder).await;
-    // Between the batches are markers and aborted events, which no reader gets.
+    // The offsets between batches are markers and aborted events, which readers never receive.
     let mut first = copying(&archive, STREAM, 1, None).await;
     first.stores(&[batch(0, 0, 10), batch(0, 11, 4)]).await;
     let first = first.ends().await;

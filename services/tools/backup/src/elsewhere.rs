@@ -1,4 +1,4 @@
-//! What other regions keep of a stream. Asks, and changes nothing.
+//! Queries other regions for older events of a stream that they still retain.
 
 use std::time::Duration;
 
@@ -10,27 +10,27 @@ use tokio::time::timeout;
 use crate::extents::Extents;
 use crate::{BackupError, EventsOf};
 
-/// A region that says nothing for so long is not waited for.
+/// How long to wait for another region's response.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Streams that a region is asked about at once.
+/// The number of streams that are queried concurrently in a region.
 const ASKED_AT_ONCE: usize = 16;
 
-/// Another region than the one that a client talks to.
+/// A region other than the one that the client is connected to.
 pub(crate) struct OtherRegion {
     pub name: String,
     nodes: Vec<NodeId>,
 }
 
-/// A stream of which something is gone in the region that was read.
+/// A stream whose earliest events were deleted in the region that was read.
 #[derive(Clone)]
 pub(crate) struct Shortened {
-    /// Of its tenant.
+    /// A client for the stream's tenant.
     pub client: Client,
     pub tenant: String,
     pub name: String,
-    /// What is there.
+    /// The offset ranges that remain.
     pub left: Extents,
-    /// Where its lanes end in that region.
+    /// The end of each lane in the region that was read.
     pub end: Cursor,
 }
 
@@ -44,7 +44,7 @@ impl OtherRegion {
         others.map(region).collect()
     }
 
-    /// The streams of which it keeps events that the others lack. None: it does not say.
+    /// Returns the streams of which this region retains older events, or `None` if it could not be queried.
     pub async fn has_more(&self, shortened: &[Shortened]) -> Option<Vec<EventsOf>> {
         if self.nodes.is_empty() {
             return None;
@@ -66,7 +66,7 @@ async fn has_more(stream: Shortened, nodes: Vec<NodeId>) -> Result<EventsOf, Bac
     let events = match answer.map_err(BackupError::from) {
         Ok(answer) if answer.stream_id == end.stream.0 => left.kept_before(&end, &answer.lanes),
         Ok(_) => 0,
-        // Whoever may not ask is not warned.
+        // Give no warning if the stream is deleted or the client lacks permission.
         Err(error) if error.is_gone() || error.is_denied() => 0,
         Err(error) => return Err(error),
     };

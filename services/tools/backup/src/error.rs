@@ -1,4 +1,4 @@
-//! What can go wrong, in words that say what to do.
+//! Backup errors, with messages that say how to fix the problem.
 
 use std::error::Error;
 use std::io;
@@ -6,53 +6,51 @@ use std::io;
 use meridian_sdk::{ConsumeError, PublishError, Reason, SdkError};
 use object_store::client::{HttpError, HttpErrorKind};
 
-/// Why a backup was not made, proven or brought back.
+/// An error creating, verifying or restoring a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The cluster refuses, or does not answer.
+    /// The cluster rejected a request or is unreachable.
     #[error(transparent)]
     Client(#[from] SdkError),
-    /// Reading ended.
+    /// Reading a stream failed.
     #[error(transparent)]
     Consume(#[from] ConsumeError),
-    /// Publishing ended.
+    /// Publishing to a stream failed.
     #[error(transparent)]
     Publish(#[from] PublishError),
-    /// What was asked for makes no sense there.
+    /// The request is invalid for this location or cluster.
     #[error("{0}")]
     Input(String),
-    /// No event came for too long, though there are more.
+    /// No event arrived within the timeout, although more were expected.
     #[error("{0}")]
     Stalled(String),
-    /// A backup is not what it was.
+    /// The backup is corrupt or has missing files.
     #[error("{0}")]
     Damaged(String),
-    /// The store does not do what it is asked.
+    /// An operation on the store failed.
     #[error("{place}: {}", fault.words(doing, why))]
     Store {
-        /// Which.
+        /// The name of the backup location.
         place: String,
-        /// What it was asked, as `read backups/1.json`.
+        /// The failed operation, such as `read backups/1.json`.
         doing: String,
-        /// What kind of trouble that is.
         fault: StoreFault,
-        /// What it says.
+        /// The store's error message.
         why: String,
     },
 }
 
-/// Why a store does not do what it is asked.
+/// The category of a store error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreFault {
-    /// It is not there.
+    /// The object or bucket does not exist.
     Missing,
-    /// The key, or the user, may not.
+    /// The credentials or the user lack permission.
     Forbidden,
-    /// There is no room.
+    /// The store is out of space.
     Full,
-    /// It does not answer.
+    /// The connection failed or timed out.
     Silent,
-    /// Anything else.
     Other,
 }
 
@@ -110,10 +108,10 @@ impl StoreFault {
         }
         let text = error.to_string();
         if text.contains("507 Insufficient Storage") {
-            // What some stores say.
+            // Some stores report a lack of space with this status.
             Self::Full
         } else if text.contains("(code: AccessDenied)") {
-            // Of objects that are deleted together each has an answer of its own.
+            // A bulk delete reports an error code per object.
             Self::Forbidden
         } else {
             Self::Other
@@ -132,7 +130,8 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 
 impl BackupError {
     pub(crate) fn store(place: &str, doing: String, error: &object_store::Error) -> Self {
-        // The last cause says it without what the library did meanwhile; what a server answered is in the one before.
+        // Use the root cause, which omits the library's retry details. For errors that a server returned, its response
+        // is two levels down.
         let why = match error {
             object_store::Error::NotFound { source, .. }
             | object_store::Error::PermissionDenied { source, .. }
@@ -149,12 +148,12 @@ impl BackupError {
         }
     }
 
-    /// The cluster does not say whether the stream is there.
+    /// Returns whether permission was denied, which leaves open whether the stream exists.
     pub(crate) fn is_denied(&self) -> bool {
         matches!(self, Self::Client(SdkError::Refused(error)) if error.reason == Reason::PermissionDenied)
     }
 
-    /// The stream is not there, or not any more.
+    /// Returns whether the stream does not exist, or was deleted or recreated.
     pub(crate) fn is_gone(&self) -> bool {
         use Reason::{StreamNotFound, StreamRecreated, TenantNotFound};
         let refused = match self {
@@ -167,7 +166,7 @@ impl BackupError {
     }
 }
 
-/// What a store says is a page of XML, of which two elements are for people.
+/// Reduces a store's error to one line: the `Code` and `Message` of an XML response, or else the truncated text.
 fn one_line(text: &str) -> String {
     const MOST: usize = 300;
     let element = |name: &str| {

@@ -1,4 +1,4 @@
-//! From where to where a backup has each lane of a stream, and what somebody else has besides. Pure.
+//! The offset range that a backup has of each lane, and comparisons with other backups and regions.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use meridian_types::{Cursor, Lane, Offset};
 use crate::manifest::{LaneEntry, StreamEntry};
 use crate::pack::{Lack, LaneName, Reached};
 
-/// The first offset of each lane, and the one behind its last.
+/// The half-open offset range of each lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Extents(BTreeMap<LaneName, (Offset, Offset)>);
 
@@ -19,12 +19,12 @@ impl FromIterator<(LaneName, (Offset, Offset))> for Extents {
 }
 
 impl Extents {
-    /// What a backup has.
+    /// Returns the ranges that a backup has of a stream.
     pub fn of(entry: &StreamEntry) -> Self {
         entry.lanes.iter().map(|of| (of.lane, (first_of(of, &entry.lacking), of.reached.next))).collect()
     }
 
-    /// How many offsets these have that others have not: so many events at most.
+    /// Counts the offsets that are not in `others`, which is an upper bound on the number of events.
     pub fn beyond(&self, others: &Self) -> u64 {
         let beyond = self.0.iter().map(|(lane, (first, next))| {
             let (from, to) = others.0.get(lane).copied().unwrap_or((*next, *next));
@@ -34,17 +34,19 @@ impl Extents {
         beyond.sum()
     }
 
-    /// Whether nothing can be kept anywhere that is before these. `end`: where each lane ends.
+    /// Returns whether every lane starts at offset 0, so that no region can have older events. `end` is the end of each
+    /// lane.
     pub fn are_from_the_start(&self, end: &Cursor) -> bool {
         end.lanes().all(|(lane, next)| self.first(lane).unwrap_or(next) == Offset::ZERO)
     }
 
-    /// How many events a region keeps that are before these. `end`: where lanes end of which there is nothing here.
+    /// Counts the events that a region retains before these ranges. `end` stands in for the start of lanes that have no
+    /// range here.
     pub fn kept_before(&self, end: &Cursor, kept: &[v1::KeptLane]) -> u64 {
         let before = kept.iter().filter_map(|kept| {
             let lane = Lane::try_from(kept.lane.as_ref()?).ok()?;
             let first = self.first(lane).unwrap_or_else(|| end.next(lane.origin, lane.partition));
-            // What is about to go is not kept.
+            // Events that are about to be deleted do not count.
             Some(first.0.min(kept.next).saturating_sub(kept.kept_from))
         });
         before.sum()
@@ -55,23 +57,23 @@ impl Extents {
     }
 }
 
-/// From where on each lane of a stream was read, while it is copied.
+/// The lowest offset from which each lane was read while copying a stream.
 #[derive(Debug, Default)]
 pub(crate) struct Beginnings(BTreeMap<LaneName, Offset>);
 
 impl Beginnings {
-    /// Those of a backup that is built on.
+    /// Returns the lane starts of an earlier backup.
     pub fn of(entry: &StreamEntry) -> Self {
         Self(entry.lanes.iter().map(|of| (of.lane, first_of(of, &entry.lacking))).collect())
     }
 
-    /// A lane is read from here on, or was from earlier.
+    /// Records that a lane was read from `from`, unless an earlier start is known.
     pub fn note(&mut self, lane: LaneName, from: Offset) {
         let first = self.0.entry(lane).or_insert(from);
         *first = from.min(*first);
     }
 
-    /// Where a lane begins in the backup: behind what nobody had of its beginning.
+    /// Returns the start of a lane in the backup, after any leading gaps.
     pub fn first(&self, lane: LaneName, lacking: &[Lack]) -> Option<Offset> {
         let behind = |at: Offset, lack: &Lack| if lack.first <= at { at.max(lack.next) } else { at };
         Some(lacking.iter().filter(|lack| lack.lane == lane).fold(*self.0.get(&lane)?, behind))
@@ -82,7 +84,7 @@ fn first_of(entry: &LaneEntry, lacking: &[Lack]) -> Offset {
     entry.first.unwrap_or_else(|| first(entry.lane, entry.reached, lacking))
 }
 
-/// Where a lane without transactions begins that has come so far, with so many events and nothing where it lacks some.
+/// Infers a lane's start from its end, its event count and its gaps, assuming that it has no transactions.
 fn first(lane: LaneName, reached: Reached, lacking: &[Lack]) -> Offset {
     let (mut at, mut left) = (reached.next.0, reached.events);
     for lack in lacking.iter().rev().filter(|lack| lack.lane == lane) {
@@ -178,7 +180,7 @@ mod tests {
         let copied = extents(&[(0, 60, 100)]);
         assert_eq!(copied.kept_before(&end, &[kept(0, 60, 100)]), 0);
         assert_eq!(copied.kept_before(&end, &[kept(0, 20, 130), kept(1, 0, 50)]), 40 + 50);
-        // It has not come here yet, and will.
+        // These events have not been mirrored here yet, so they do not count.
         assert_eq!(copied.kept_before(&end, &[kept(1, 50, 70), kept(2, 0, 9)]), 0);
     }
 }

@@ -1,6 +1,7 @@
-//! Finds gaps of earlier backups whose events the cluster has again: a skipped transaction was committed, or a region that holds them is back.
+//! Finds gaps in earlier backups whose events the cluster now has, because a skipped transaction was committed or a
+//! region came back.
 //!
-//! Packs only append, so such a gap is filled by copying the stream again from the pack that records it.
+//! Packs are append-only, so such a gap is filled by copying the stream again from the pack that records it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,10 +14,11 @@ use tokio::time::timeout;
 use crate::manifest::StreamEntry;
 use crate::pack::{Lack, LaneName};
 
-/// Lanes that are checked at once. Each check is a subscription.
+/// The number of lanes that are checked concurrently. Each check is a subscription.
 const CONCURRENCY: usize = 16;
 
-/// The first gap of each lane that can be read now. `end` is where the stream ends. None: the cluster did not answer for some gap.
+/// Returns the first gap of each lane that is now readable, or `None` if a check failed or timed out. `end` is the end
+/// of the stream.
 pub(crate) async fn find(
     client: &Client,
     earlier: &StreamEntry,
@@ -50,7 +52,8 @@ pub(crate) async fn find(
     Some(filled)
 }
 
-/// An offset at or after the gap's end, before which there are still no events. None: the gap has events now.
+/// Returns an offset at or after the gap's end up to which there are still no events, or `None` if the gap now has
+/// events.
 async fn unreadable_until(
     client: &Client,
     stream: &str,
@@ -76,7 +79,7 @@ async fn unreadable_until(
     }
 }
 
-/// Whether a gap that is met while copying again covers offsets that the earlier backup has.
+/// Returns whether a gap met while recopying covers offsets that the earlier backup has.
 pub(crate) fn loses_events(earlier: &StreamEntry, gap: &Gap) -> bool {
     let lane = LaneName::from(gap.lane);
     let Some(entry) = earlier.lanes.iter().find(|entry| entry.lane == lane) else { return false };

@@ -53,17 +53,18 @@ pub(crate) async fn save(
 /// The outcome of restoring groups and queues.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestoredGroups {
-    /// Groups and queues that were restored.
+    /// The number of groups and queues that were restored.
     pub count: usize,
-    /// Those that will receive events again which they had handled, with the number of such events.
+    /// The groups that will receive already handled events again, with the number of such events.
     pub repeated: BTreeMap<String, u64>,
-    /// Queues with dead letters that can no longer be redriven because the backup lacks their events, with the number of such letters.
+    /// The queues with dead letters that cannot be redriven because the backup lacks their events, with the number of
+    /// such dead letters.
     pub not_redrivable: BTreeMap<String, usize>,
-    /// Those that were not restored, with the reason.
+    /// A message for each group that was not restored, with the reason.
     pub failed: Vec<String>,
 }
 
-/// What to do with a group that already exists on the restored stream.
+/// The action to take if a group already exists on the restored stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IfExists {
     /// The stream was complete before this restore, so the group may have moved on.
@@ -88,7 +89,7 @@ pub(crate) struct GroupRestore<'a> {
     pub timeout: Duration,
 }
 
-/// Where the restored events are.
+/// Maps restored events to their offsets in the new stream.
 struct Placement {
     end: Latest,
     /// Restored events per partition. They are the last ones of their lane.
@@ -107,7 +108,7 @@ impl Placement {
 }
 
 impl GroupRestore<'_> {
-    /// `end` is where the stream ended when its events were restored.
+    /// Restores the stream's groups. `end` is the end of the stream after its events were restored.
     pub async fn run(&self, end: Latest, outcome: &mut RestoredGroups) -> Result<(), BackupError> {
         let groups = &self.entry.groups;
         let mut progress: Vec<GroupProgress> =
@@ -214,7 +215,7 @@ impl GroupRestore<'_> {
         Ok(Some(repeated))
     }
 
-    /// Commits the positions of a consumer group: Kafka consumers see no others.
+    /// Commits the positions of a consumer group, because Kafka consumers see only committed positions.
     async fn restore_positions(
         &self,
         admin: &Admin,

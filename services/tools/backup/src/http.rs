@@ -21,12 +21,12 @@ use object_store::client::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
-/// Dials a store.
+/// Creates HTTP clients for the `object_store` crate.
 #[derive(Clone, Debug)]
 pub(crate) struct Connector {
-    /// The error is why the trusted CAs could not be read.
+    /// The TLS dialer, or the reason why the trusted CAs could not be read.
     tls: Result<HttpDialer, String>,
-    /// For how long nothing may move.
+    /// The longest time for which no data may be transferred.
     patience: Duration,
 }
 
@@ -50,7 +50,7 @@ impl HttpConnector for Connector {
     }
 }
 
-/// Makes requests.
+/// Sends each request over plain HTTP or TLS, according to its scheme.
 #[derive(Debug)]
 struct Requests {
     /// Instance and pod credential endpoints speak plain HTTP even when the store does not.
@@ -105,7 +105,7 @@ fn silent(patience: Duration) -> HttpError {
     HttpError::new(HttpErrorKind::Timeout, io::Error::new(io::ErrorKind::TimedOut, what))
 }
 
-/// What is sent, and when the connection took some of it last.
+/// A request body that records when the connection last polled it.
 struct Sent {
     body: HttpRequestBody,
     moved: Arc<Mutex<Instant>>,
@@ -132,7 +132,7 @@ impl Body for Sent {
     }
 }
 
-/// What comes, for as long as it does.
+/// A response body that fails if no data arrives within `idle_timeout`.
 struct Received<B> {
     body: B,
     patience: Duration,

@@ -1,7 +1,7 @@
-//! Keeps the order of a key whose events are restored into different partitions, as after partition growth.
+//! Preserves the order of a key whose events are restored into different partitions, as after a partition increase.
 //!
-//! Each partition's leader stamps events with its own clock. So before a key moves to another partition, the restore waits until the earlier
-//! event is acknowledged and the clock of the new partition has passed that event's time.
+//! Each partition's leader stamps events with its own clock. So before a key moves to another partition, the restore
+//! waits until the earlier event is acknowledged and the clock of the new partition has passed that event's time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
@@ -17,13 +17,13 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(1);
 /// A barrier is forced after this many keys, which bounds memory.
 const MAX_KEYS: usize = 1 << 20;
 
-/// Wraps a publisher. See the module.
+/// A publisher wrapper that preserves each key's order across partitions.
 pub(crate) struct KeyOrder<'a> {
     publisher: &'a Publisher,
     hasher: RandomState,
     /// The partition of each key hash that was sent since the last barrier.
     keys: HashMap<u64, Partition>,
-    /// The last event of each partition since then.
+    /// The last event sent to each partition since the last barrier.
     last_sent: BTreeMap<Partition, Either<Delivery, Ready<Result<Ack, PublishError>>>>,
     clocks: PartitionClocks,
 }
@@ -42,7 +42,7 @@ impl<'a> KeyOrder<'a> {
         Ok(())
     }
 
-    /// Waits until an event would be stamped later than the earlier events of its key in other partitions.
+    /// Waits until `event` would be stamped later than the earlier events of its key in other partitions.
     pub async fn wait_for_turn(&mut self, event: &Event) -> Result<(), PublishError> {
         let Some(key) = event.key.as_ref().map(|key| self.hasher.hash_one(key)) else { return Ok(()) };
         let partition = event.partition.unwrap_or_default();
@@ -56,7 +56,7 @@ impl<'a> KeyOrder<'a> {
         Ok(())
     }
 
-    /// Records an event that another publisher sent after [`Self::wait_for_turn`].
+    /// Records an event that another publisher sent after [`Self::wait_for_key_order`].
     pub fn record(&mut self, ack: Ack) {
         self.last_sent.insert(ack.lane.partition, Either::Right(ok(ack)));
     }
@@ -89,7 +89,7 @@ impl PartitionClocks {
         self.barrier = Some((self.barrier.map_or(time, |(newest, _)| newest.max(time)), now));
     }
 
-    /// From when on a partition stamps events later than all observed ones.
+    /// Returns the instant from which a partition stamps events later than all observed ones.
     fn passes_barrier_at(&self, partition: Partition) -> Option<Instant> {
         let (newest, observed) = self.barrier?;
         let latest = observed + MAX_CLOCK_SKEW;

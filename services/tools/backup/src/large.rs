@@ -1,4 +1,4 @@
-//! Events of a backup that are larger than their stream takes now: its limit is raised for them, and put back.
+//! Temporarily raises a stream's event size limit to restore events that exceed it.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ use tokio::time::{Instant, sleep};
 
 use crate::BackupError;
 
-/// Between tries while a node has not heard of the new limit.
+/// The delay between attempts while the new limit propagates to the nodes.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The limit of a stream that is being restored.
+/// Raises and resets the event size limit of a stream that is being restored.
 pub(crate) struct Limit<'a> {
     client: &'a Client,
     tenant: &'a str,
     name: &'a str,
     patience: Duration,
     is_raised: bool,
-    /// The label before it was raised.
+    /// The value of the size label before the limit was raised.
     before: Option<String>,
 }
 
@@ -28,8 +28,8 @@ impl<'a> Limit<'a> {
         Self { client, tenant, name, patience, is_raised: false, before: None }
     }
 
-    /// Publishes an event that is above it. Nothing else may be under way: that would pass the event if it is refused. Inner error: why the stream
-    /// does not take it, and what helps.
+    /// Publishes an event that exceeds the stream's limit. No other event may be in flight, because it would overtake
+    /// this one after a rejection. The inner error says why the stream rejects the event and how to fix that.
     pub async fn publish(&mut self, event: &Event) -> Result<Result<Ack, String>, BackupError> {
         if !self.is_raised {
             match self.set(Some(LARGE_EVENT_BYTES.to_string())).await {
@@ -49,7 +49,7 @@ impl<'a> Limit<'a> {
         }
     }
 
-    /// Makes it what it was.
+    /// Restores the original limit, if it was raised.
     pub async fn put_back(&self) -> Result<(), BackupError> {
         if !self.is_raised {
             return Ok(());
@@ -64,7 +64,7 @@ impl<'a> Limit<'a> {
         })
     }
 
-    /// By a publisher of its own: one learns the limit when it starts.
+    /// Sends an event through a new publisher, because a publisher reads the limit only when it starts.
     async fn send(&self, event: Event) -> Result<Ack, PublishError> {
         let options = PublisherOptions { progress_timeout: self.patience, ..PublisherOptions::default() };
         let publisher = self.client.publisher(self.name, options).await?;
@@ -72,7 +72,7 @@ impl<'a> Limit<'a> {
         delivery.await
     }
 
-    /// Sets the label or removes it, and gives what it was.
+    /// Sets or removes the size label, and returns its previous value.
     async fn set(&self, label: Option<String>) -> Result<Option<String>, SdkError> {
         let admin = self.client.admin();
         let until = Instant::now() + self.patience;
@@ -109,7 +109,7 @@ fn is_too_large(error: &PublishError) -> bool {
     }
 }
 
-/// What gives a stream this label, or none.
+/// Returns the CLI command that sets or removes a stream's size label.
 fn command(tenant: &str, name: &str, label: Option<&str>) -> String {
     let option = match label {
         Some(bytes) => format!("--label {MESSAGE_BYTES_LABEL}={bytes}"),

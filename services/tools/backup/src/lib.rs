@@ -1,17 +1,18 @@
-//! Copies of a cluster's streams and catalog, in a folder or an object store, and the way back.
+//! Backs up a cluster's streams and catalog to a directory or an object store, and restores them.
 //!
-//! Flows in: batches as regions store them, rows of the catalog. Flows out: objects that are never written again, and from them streams
-//! with the same events. Must never take half a backup for a whole one, or mix what it brings back with events that are there.
+//! Objects are immutable once written. A partial backup is never taken for a complete one, and a restore never mixes
+//! its events with existing ones.
 //!
-//! | object | what it is | written |
+//! | object | content | written |
 //! | --- | --- | --- |
-//! | `meridian-backup.json` | whose backups these are | first |
-//! | `streams/ID/NUMBER-BLAKE3` | a [pack](pack): batches of one stream | as they come |
-//! | `backups/NUMBER.json` | a [manifest](manifest): the catalog, the groups, and which packs belong to each stream | last |
+//! | `meridian-backup.json` | the id of the backed-up cluster | first |
+//! | `streams/ID/NUMBER-BLAKE3` | a [pack](pack): batches of one stream | as batches are read |
+//! | `backups/NUMBER.json` | a [manifest](manifest): the catalog, the groups, and each stream's packs | last |
 //!
-//! Without its manifest a backup is none. The next one takes up the packs that an interrupted one has left.
+//! A backup exists only once its manifest does. The next run reuses the packs that an interrupted one left behind.
 //!
-//! A backup builds on the last one, which [`prune`] never removes, and on packs that were written for itself. So nobody needs a lock.
+//! No locking is needed, because a backup builds only on the latest backup, which [`prune`] never removes, and on packs
+//! written for itself.
 
 mod archive;
 mod before;
@@ -48,32 +49,31 @@ pub use terms::TermsBack;
 pub use usage::{FrameVisitor, InvoiceNumbers, InvoicedThrough, read_usage};
 pub use verify::{Finding, Verified, verify};
 
-/// Waits for a task. It goes on also while nobody waits: other work may take minutes, after which an answer would come too late.
+/// Awaits a spawned task and propagates its panic. Requests are spawned so that they progress while the caller does
+/// other work, which can take minutes and would make them time out.
 async fn started<T: Send + 'static>(task: tokio::task::JoinHandle<T>) -> T {
     task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
-/// Events of a stream.
+/// A number of events in a named stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventsOf {
-    /// `TENANT/STREAM`.
+    /// The stream's name as `TENANT/STREAM`.
     pub stream: String,
-    /// So many.
     pub events: u64,
 }
 
-/// How far something is.
+/// The progress of a backup, verification or restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Streams that are done.
+    /// The number of completed streams.
     pub streams: usize,
-    /// All streams.
     pub of_streams: usize,
-    /// Events so far.
+    /// The number of events processed so far.
     pub events: u64,
-    /// Bytes of batches so far.
+    /// The number of batch bytes processed so far.
     pub bytes: u64,
 }
 
-/// Hears of progress.
+/// A callback that receives progress updates.
 pub type Told<'a> = &'a (dyn Fn(Progress) + Sync);

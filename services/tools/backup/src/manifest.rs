@@ -1,4 +1,5 @@
-//! A manifest: what one backup is made of. It is written last, and without it there is no backup.
+//! The manifest, which lists the contents of one backup. It is written last, and a backup exists only once its manifest
+//! does.
 
 use std::collections::BTreeMap;
 
@@ -16,30 +17,30 @@ use crate::pack::{Lack, LaneName, Positions, Reached};
 use crate::share_groups::ShareGroups;
 use crate::terms::Terms;
 
-/// Of everything that is written. A newer one is refused.
+/// The format version of all written files. Newer versions are rejected.
 pub(crate) const FORMAT: u32 = 1;
 /// The stream of tenant `system` that holds usage and invoices.
 pub(crate) const USAGE_STREAM: &str = "usage";
 
-/// A backup, as it is kept.
+/// The stored description of one backup.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub number: u64,
     pub cluster: String,
-    /// From whose copies the events were read.
+    /// The region from which the events were read.
     pub region: String,
     pub begun_at_ms: u64,
     pub ended_at_ms: u64,
-    /// Of the program that wrote it.
+    /// The version of the release that wrote the backup.
     pub version: String,
     pub regions: BTreeMap<RegionId, String>,
     pub tenants: Vec<String>,
-    /// None: nobody who made a backup might see it.
+    /// `None` if no backup so far had permission to read it.
     pub access: Option<Access>,
-    /// The backup that has read it, if whoever made this one might not see it.
+    /// The number of the backup that `access` was carried over from, if this one lacked permission to read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_as_of: Option<u64>,
-    /// None: the cluster has none, or an earlier release wrote it.
+    /// `None` if the cluster has no billing configuration, or an earlier release wrote the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub terms: Option<Terms>,
     /// By tenant. A tenant without share group settings has no entry.
@@ -48,26 +49,26 @@ pub(crate) struct Manifest {
     pub streams: Vec<StreamEntry>,
 }
 
-/// Why a backup lacks who may do what.
+/// The reason why a backup lacks service accounts and grants.
 const FOR_OWNERS: &str = "only a cluster owner can list them";
 
 impl Manifest {
-    /// Whether any tenant has a stream of this name.
+    /// Returns whether any tenant has a stream with this name.
     pub fn has(&self, stream: &str) -> bool {
         self.streams.iter().any(|entry| entry.name == stream)
     }
 
-    /// What it does not have, and why.
+    /// Returns messages on everything that the backup omits, and why.
     pub fn lacking(&self) -> Vec<String> {
         self.unseen().chain(self.gaps()).collect()
     }
 
-    /// The events that its streams lack, and why.
+    /// Returns messages on the events that the backup's streams lack, and why.
     pub fn gaps(&self) -> Vec<String> {
         self.streams.iter().flat_map(|entry| entry.lacking(0, &self.regions)).collect()
     }
 
-    /// What it does not have because whoever made it was not shown that.
+    /// Returns messages on what the backup omits because its credentials lacked permission.
     pub fn unseen(&self) -> impl Iterator<Item = String> {
         let access = match (&self.access, self.access_as_of) {
             (None, _) => Some(format!("service accounts and grants: {FOR_OWNERS}")),
@@ -87,13 +88,13 @@ impl Manifest {
     }
 }
 
-/// Who may do what. API keys are known to nobody.
+/// Service accounts, grants and home tenants. API keys cannot be read, so they are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Access {
-    /// Names, with descriptions.
+    /// The description of each service account, by name.
     pub service_accounts: BTreeMap<String, String>,
     pub grants: Vec<GrantEntry>,
-    /// By principal.
+    /// The home tenant of each principal.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub home_tenants: BTreeMap<String, HomeEntry>,
 }
@@ -117,20 +118,20 @@ pub(crate) struct StreamEntry {
     pub tenant: String,
     pub name: String,
     pub partitions: u32,
-    /// `meridian.v1.StreamSettings` in base64, so that none is lost that this version does not know.
+    /// `meridian.v1.StreamSettings` in base64, so that settings unknown to this version are preserved.
     pub settings: String,
     pub lanes: Vec<LaneEntry>,
-    /// In the order in which they were written.
+    /// The stream's packs, in the order in which they were written.
     pub packs: Vec<PackEntry>,
-    /// In that of the packs, which have the same.
+    /// The gaps recorded in the packs, in pack order.
     pub lacking: Vec<Lack>,
     /// The ends of lanes that an open transaction kept from being read. The next backup continues there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub deferred: Vec<Lack>,
-    /// The last backup that has read it, if whoever made this one was not shown it.
+    /// The number of the last backup that read the stream, if this backup's credentials could not see it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub as_of: Option<u64>,
-    /// Its consumer groups and work queues, of all regions.
+    /// The stream's consumer groups and work queues in all regions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<GroupEntry>,
 }
@@ -138,7 +139,7 @@ pub(crate) struct StreamEntry {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct GroupEntry {
     pub name: String,
-    /// The region that it belongs to, or in which a global group was active.
+    /// The group's region, or the region in which a global group was active.
     pub region: String,
     /// Stored as protobuf in base64, so that new settings need no change here.
     #[serde(serialize_with = "encode_state", deserialize_with = "decode_state")]
@@ -166,21 +167,22 @@ pub(crate) struct LaneEntry {
     pub lane: LaneName,
     #[serde(flatten)]
     pub reached: Reached,
-    /// Where it begins. Its events do not tell: markers and aborted events of transactions take offsets too. None: an earlier release wrote it.
+    /// The lane's first offset, or `None` if an earlier release wrote the backup. It cannot be derived from the event
+    /// count, because transaction markers and aborted events take offsets too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first: Option<Offset>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct PackEntry {
-    /// The number of the backup that it was written for.
+    /// The number of the backup that the pack was written for.
     pub backup: u64,
     pub blake3: String,
     pub bytes: u64,
 }
 
 impl StreamEntry {
-    /// `TENANT/STREAM`.
+    /// Returns `TENANT/STREAM`.
     pub fn title(&self) -> String {
         format!("{}/{}", self.tenant, self.name)
     }
@@ -201,12 +203,12 @@ impl StreamEntry {
         self.lanes.iter().map(|entry| entry.reached.events).sum()
     }
 
-    /// For the backup after this one, if whoever makes that is not shown the stream.
+    /// Marks the entry as carried over from `backup`, because the next backup cannot see the stream.
     pub fn unread_since(self, backup: u64) -> Self {
         Self { as_of: self.as_of.or(Some(backup)), ..self }
     }
 
-    /// What nobody had of it, from the one with this index on, and what was deferred, in words.
+    /// Returns messages on the stream's gaps from index `from` on, and on its deferred ranges.
     pub fn lacking<'a>(
         &'a self,
         from: usize,
@@ -230,31 +232,31 @@ impl StreamEntry {
     }
 }
 
-/// As a stream entry keeps them.
+/// Encodes settings for `StreamEntry::settings`.
 pub(crate) fn kept(settings: &v1::StreamSettings) -> String {
     STANDARD.encode(settings.encode_to_vec())
 }
 
-/// Why a file cannot be read as a manifest.
+/// An error reading a manifest file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Unread {
-    /// A later version wrote it, in this format.
+    /// A later release wrote the file, in the given format.
     Newer(u32),
-    /// It is not what was written, and why.
+    /// The file is corrupt, for the given reason.
     Damaged(String),
 }
 
-/// What a file of any format says.
+/// The field that manifest files of every format have.
 #[derive(Deserialize)]
 struct Format {
     format: u32,
 }
 
-/// What the file says.
+/// The top-level structure of a manifest file.
 #[derive(Serialize, Deserialize)]
 struct File<'a> {
     format: u32,
-    /// Of `backup`, as it stands there.
+    /// The hash of the raw JSON text of `backup`.
     blake3: String,
     #[serde(borrow)]
     backup: &'a RawValue,
@@ -280,17 +282,17 @@ impl Manifest {
         let mut manifest = self.clone();
         let usage = manifest.streams.extract_if(.., |entry| entry.is_usage()).next();
         let written = Written { manifest, usage: UsageField { usage } };
-        let text = serde_json::to_string(&written).expect("a manifest is JSON");
+        let text = serde_json::to_string(&written).expect("a manifest serialises to JSON");
         let blake3 = blake3::hash(text.as_bytes()).to_hex().to_string();
-        let backup = RawValue::from_string(text).expect("it was made a moment ago");
+        let backup = RawValue::from_string(text).expect("the text is valid JSON");
         let file = File { format: FORMAT, blake3, backup: &backup };
-        serde_json::to_vec(&file).expect("a manifest is JSON").into()
+        serde_json::to_vec(&file).expect("a manifest serialises to JSON").into()
     }
 
-    /// Reads it back, if nothing of it has changed.
+    /// Parses a manifest file and verifies its checksum.
     pub fn read(bytes: &[u8]) -> Result<Self, Unread> {
         let damaged = |error: serde_json::Error| Unread::Damaged(error.to_string());
-        // First: a newer one may have nothing else that is known here.
+        // Check the version first, because a newer format may share no other field.
         let Format { format } = serde_json::from_slice(bytes).map_err(damaged)?;
         if format > FORMAT {
             return Err(Unread::Newer(format));
@@ -306,7 +308,7 @@ impl Manifest {
     }
 }
 
-/// What to say of something that this version does not know.
+/// Returns the error message for a file in a newer format.
 pub(crate) fn newer(format: u32) -> String {
     format!(
         "the file has format {format}, but this release supports only formats up to {FORMAT}; use the \

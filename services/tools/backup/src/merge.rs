@@ -18,7 +18,7 @@ use crate::archive::Archive;
 use crate::manifest::StreamEntry;
 use crate::pack::{LaneName, Pack, PackedBatch};
 
-/// Batches that wait for another lane use this much memory. The rest goes to a temporary file.
+/// The memory limit for batches that wait for another lane. Further batches go to a temporary file.
 const MEMORY_BYTES: usize = 256 << 20;
 
 /// The batches of a stream in storage order. Each pack is read once.
@@ -66,17 +66,17 @@ fn spill_failed(error: io::Error) -> BackupError {
     ))
 }
 
-/// A batch that waits for its turn.
+/// A batch that waits in a lane's queue.
 struct Queued {
     batch: PackedBatch,
-    /// Position and length of its bytes in the temporary file, if they are not in memory.
+    /// The position and length of the batch in the temporary file, if it is not in memory.
     spilled: Option<(u64, usize)>,
 }
 
 #[derive(Default)]
 struct LaneQueue {
     batches: VecDeque<Queued>,
-    /// Events that are still to be pushed.
+    /// The number of events that have not been pushed yet.
     unread: u64,
 }
 
@@ -85,7 +85,7 @@ struct LaneQueues {
     lanes: HashMap<LaneName, LaneQueue>,
     /// The first queued batch of each lane.
     heads: BTreeSet<(Hlc, Origin, Partition, LaneName)>,
-    /// Lanes with unread events and an empty queue: the next batch may be theirs.
+    /// Lanes with unread events and an empty queue. The next batch in order may belong to one of them.
     starved: BTreeSet<LaneName>,
     free_memory: usize,
     spill: Option<File>,
@@ -96,7 +96,7 @@ fn head(batch: &PackedBatch) -> (Hlc, Origin, Partition, LaneName) {
 }
 
 impl LaneQueues {
-    /// Takes the number of events in each lane.
+    /// Creates the queues, given the number of events in each lane.
     fn new(events: impl Iterator<Item = (LaneName, u64)>, free_memory: usize) -> Self {
         let lanes: HashMap<LaneName, LaneQueue> = events
             .filter(|(_, events)| *events > 0)

@@ -1,7 +1,9 @@
-//! A pack: batches of one stream, as regions store them, in the order in which they came, which is that of each lane. Pure.
+//! The pack file format: batches of one stream as regions store them, in arrival order, which preserves each lane's
+//! order.
 //!
-//! `MERIDIAN PACK 1\n`, the length of its contents as u32 LE, the contents as JSON; then for each batch the number of its lane in the
-//! contents as u32 LE, its hlc as u64 LE, its length as u32 LE, and Kafka's RecordBatch v2.
+//! A pack starts with `MERIDIAN PACK 1` and a newline, the length of its index as u32 LE, and the index as JSON. Each
+//! batch then has its lane's position in the index as u32 LE, its HLC as u64 LE, its length as u32 LE, and a Kafka
+//! RecordBatch v2.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,10 +16,10 @@ use serde::{Deserialize, Serialize};
 const MAGIC: &[u8; 16] = b"MERIDIAN PACK 1\n";
 const HEAD: usize = MAGIC.len() + 4;
 const BATCH_HEAD: usize = 16;
-/// From this size on a pack is stored. An interrupted backup loses no more than two of them.
+/// A pack is stored once it reaches this size. An interrupted backup loses at most two packs.
 const FULL: usize = 32 * 1024 * 1024;
 
-/// A lane of a stream.
+/// Identifies a lane within its stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct LaneName {
     pub partition: Partition,
@@ -42,37 +44,37 @@ impl LaneName {
     }
 }
 
-/// What a pack has of a lane.
+/// The offset range and event count that a pack has of one lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Part {
     #[serde(flatten)]
     pub lane: LaneName,
-    /// Where the packs before end.
+    /// The offset at which the previous packs end.
     pub from: Offset,
-    /// Where this one ends. Where it has fewer events than lie between the two, nobody had the others.
+    /// The offset at which this pack ends. If `events` is less than the range, the other offsets were unavailable.
     pub next: Offset,
     pub events: u64,
 }
 
-/// Events that nobody in the region's reach had when they were to be backed up.
+/// A range of events that no reachable region had at the time of the backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lack {
     #[serde(flatten)]
     pub lane: LaneName,
     pub first: Offset,
     pub next: Offset,
-    /// As the region says it.
+    /// The reason that the region reported.
     pub reason: String,
 }
 
-/// How far a lane is in the backup.
+/// The end offset and event count of a lane in a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reached {
     pub next: Offset,
     pub events: u64,
 }
 
-/// How far a stream is in the backup.
+/// The position of each lane of a stream in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Positions(pub BTreeMap<LaneName, Reached>);
 
@@ -94,11 +96,11 @@ impl Positions {
     }
 }
 
-/// What a pack holds.
+/// The index at the start of a pack, which lists its lanes and gaps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Contents {
     pub stream: StreamId,
-    /// The BLAKE3 of the pack that this one goes on behind; none: it is the first.
+    /// The BLAKE3 hash of the previous pack, or `None` for the first pack.
     pub after: Option<String>,
     pub lanes: Vec<Part>,
     pub lacking: Vec<Lack>,
@@ -113,30 +115,30 @@ pub(crate) struct Packer {
     lacking: Vec<Lack>,
 }
 
-/// A pack that is to be stored.
+/// A finished pack that is ready to be stored.
 #[derive(Debug)]
 pub(crate) struct Sealed {
     pub contents: Contents,
     pub blake3: blake3::Hash,
-    /// One after the other.
+    /// The header with the index, followed by the batches.
     pub bytes: [Bytes; 2],
 }
 
 impl Packer {
-    /// A batch that follows what `before` and this pack have of its lane.
+    /// Appends a batch, which must follow what `positions` and this pack have of its lane.
     pub fn add(&mut self, batch: &StoredBatch, before: &Positions) {
         let number = self.part(batch.lane.into(), batch.base, before);
         let part = &mut self.parts[number];
         part.next = batch.base.plus(u64::from(batch.events));
         part.events += u64::from(batch.events);
-        // Lanes and batches have far less than 2³² of each.
+        // Lane counts and batch lengths are far below 2³².
         self.batches.extend_from_slice(&(number as u32).to_le_bytes());
         self.batches.extend_from_slice(&batch.hlc.0.to_le_bytes());
         self.batches.extend_from_slice(&(batch.bytes.len() as u32).to_le_bytes());
         self.batches.extend_from_slice(&batch.bytes);
     }
 
-    /// Nobody has these events.
+    /// Records a range of unavailable events.
     pub fn skip(&mut self, gap: Gap, before: &Positions) {
         let Gap { lane, first, next, reason } = gap;
         let number = self.part(lane.into(), next, before);
@@ -144,7 +146,8 @@ impl Packer {
         self.lacking.push(Lack { lane: lane.into(), first, next, reason });
     }
 
-    /// Lanes of which there is nothing yet begin there: what was dropped before is not missed later.
+    /// Sets the start of lanes that have no position yet, so that events trimmed earlier are not reported as a gap
+    /// later.
     pub fn begin_at(&mut self, cursor: &Cursor, before: &Positions) {
         for (lane, first) in cursor.lanes() {
             if first > Offset::ZERO && !before.0.contains_key(&LaneName::from(lane)) {
@@ -153,8 +156,8 @@ impl Packer {
         }
     }
 
-    /// All before this place was given. Behind a lane's last batch are the ends of transactions, and aborted events: they are not missed when
-    /// they are dropped.
+    /// Advances the lanes to a cursor up to which everything was delivered. This skips trailing transaction markers and
+    /// aborted events, so that they are not reported as a gap once they are trimmed.
     pub fn pass(&mut self, cursor: &Cursor, before: &Positions) {
         for (lane, next) in cursor.lanes() {
             let lane = LaneName::from(lane);
@@ -184,7 +187,7 @@ impl Packer {
 
     pub fn seal(self, stream: StreamId, after: Option<String>) -> Sealed {
         let contents = Contents { stream, after, lanes: self.parts, lacking: self.lacking };
-        let json = serde_json::to_vec(&contents).expect("numbers are JSON");
+        let json = serde_json::to_vec(&contents).expect("a pack index serialises to JSON");
         let mut head = Vec::with_capacity(HEAD + json.len());
         head.extend_from_slice(MAGIC);
         head.extend_from_slice(&(json.len() as u32).to_le_bytes());
@@ -194,7 +197,7 @@ impl Packer {
     }
 }
 
-/// A pack that was read.
+/// A parsed pack.
 #[derive(Clone, Debug)]
 pub(crate) struct Pack {
     pub contents: Contents,
@@ -217,26 +220,26 @@ impl PackedBatch {
     }
 }
 
-/// How many bytes of a pack have its contents, as its first ones say.
+/// Returns the byte offset at which a pack's index ends, given the pack's first bytes.
 pub(crate) fn contents_end(start: &[u8]) -> Result<usize, String> {
     let rest = start.strip_prefix(MAGIC).ok_or("the file is not a pack that this release can read")?;
     let length = rest.first_chunk().ok_or("the pack is truncated")?;
     Ok(HEAD + u32::from_le_bytes(*length) as usize)
 }
 
-/// What a pack holds, by its first bytes.
+/// Parses a pack's index from the pack's first bytes.
 pub(crate) fn contents(start: &[u8]) -> Result<Contents, String> {
     let json = start.get(HEAD..contents_end(start)?).ok_or("the pack is truncated")?;
     serde_json::from_slice(json).map_err(|error| format!("cannot read the pack's index: {error}"))
 }
 
 impl Pack {
-    /// Reads a pack; its batches are looked at later.
+    /// Parses a pack's index. The batches are validated only when they are iterated.
     pub fn read(bytes: &Bytes) -> Result<Self, String> {
         Ok(Self { contents: contents(bytes)?, batches: bytes.slice(contents_end(bytes)?..) })
     }
 
-    /// Its batches, in order; each of its lanes ends where the contents say, or the last item says what is wrong.
+    /// Iterates over the batches in order, and ends with an error if they do not match the index.
     pub fn batches(self) -> impl Iterator<Item = Result<PackedBatch, String>> {
         let Self { contents, mut batches } = self;
         let lanes = contents.lanes.into_iter();
@@ -259,7 +262,7 @@ impl Pack {
     }
 }
 
-/// The next batch. `left` has what is still to come of each lane, and from where on.
+/// Parses the next batch. `remaining` has each lane's outstanding event count and its next offset.
 fn next_batch(batches: &mut Bytes, left: &mut [(Part, Offset)]) -> Result<PackedBatch, String> {
     if batches.len() < BATCH_HEAD {
         return Err("the pack is truncated".to_owned());
@@ -311,7 +314,7 @@ pub(crate) mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-        /// What goes in comes out, whatever gaps there are, and each pack goes on where the one before ends.
+        /// Batches round-trip regardless of gaps, and each pack starts where the previous one ends.
         #[test]
         fn packs_give_back_their_batches(steps in prop::collection::vec((0u32..3, 1u32..5, 0u64..3, any::<bool>()), 1..40)) {
             let (mut ends, mut positions, mut packer) = ([0u64; 3], Positions::default(), Packer::default());

@@ -1,4 +1,4 @@
-//! Where backups are: a folder, or an S3-compatible store. Objects are written whole or not at all, and never changed.
+//! A backup location: a directory or an S3-compatible store. Objects are written atomically and never modified.
 
 use std::path::Path as FilePath;
 use std::sync::Arc;
@@ -13,27 +13,27 @@ use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutMo
 use crate::BackupError;
 use crate::s3::S3Settings;
 
-/// What an S3 store is called by.
 const S3: &str = "s3://";
-/// What a connection takes at once: so a slow one is seen to move.
+/// Uploads are split into chunks of this size, so that a slow connection still shows progress.
 const CHUNK: usize = 128 * 1024;
-/// What a file system may have in an empty folder.
+/// An entry that a file system may create in an otherwise empty directory.
 const NOT_OURS: &str = "lost+found";
 
-/// Where backups are. Clones share it.
+/// A handle to a backup location. Clones share the same store.
 #[derive(Clone)]
 pub struct Place {
     store: Arc<dyn ObjectStore>,
-    /// What the names of all objects begin with.
+    /// The prefix of all object names.
     root: Path,
     name: Arc<str>,
 }
 
 impl Place {
-    /// A folder, or `s3://BUCKET/PREFIX` with what the variables `AWS_…` say. `patience`: for how long a store may be silent.
+    /// Opens a directory, or `s3://BUCKET/PREFIX` configured by the `AWS_…` variables. `idle_timeout` limits how long
+    /// the store may be unresponsive.
     ///
     /// # Errors
-    /// It names neither, or there is no key for the store.
+    /// If `text` is neither, or there are no credentials for the store.
     pub fn new(text: &str, patience: Duration) -> Result<Self, BackupError> {
         match text.strip_prefix(S3) {
             Some(rest) => Self::s3(text, rest, patience),
@@ -46,10 +46,10 @@ impl Place {
         }
     }
 
-    /// Makes the folder, if it is one that is not there.
+    /// Creates the directory if `text` names one that does not exist.
     ///
     /// # Errors
-    /// It cannot be made.
+    /// If the directory cannot be created.
     pub fn make(text: &str) -> Result<(), BackupError> {
         if text.contains("://") {
             return Ok(());
@@ -75,7 +75,7 @@ impl Place {
         }
         let store = LocalFileSystem::new_with_prefix(text)
             .map_err(|error| BackupError::store(text, "open the directory".to_owned(), &error))?;
-        // A deleted stream's folder goes with its last file.
+        // Remove a deleted stream's directory together with its last file.
         let store = store.with_fsync(true).with_automatic_cleanup(true);
         Ok(Self { store: Arc::new(store), root: Path::default(), name: text.into() })
     }
@@ -94,7 +94,7 @@ impl Place {
         Ok(Self { store: Arc::new(store), root, name: text.into() })
     }
 
-    /// As it was given.
+    /// Returns the location as the user specified it.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -107,7 +107,7 @@ impl Place {
         move |error| BackupError::store(&self.name, format!("{doing} {name}"), &error)
     }
 
-    /// Reads an object; none: it is not there.
+    /// Reads an object, or returns `None` if it does not exist.
     pub(crate) async fn read(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
         let read = async { self.store.get(&self.path(name)).await?.bytes().await };
         match read.await {
@@ -117,31 +117,31 @@ impl Place {
         }
     }
 
-    /// Reads so many bytes of an object that is there, or all if it has fewer.
+    /// Reads up to `bytes` bytes from the start of an existing object.
     pub(crate) async fn read_start(&self, name: &str, bytes: u64) -> Result<Bytes, BackupError> {
         let options = GetOptions { range: Some(GetRange::Bounded(0..bytes)), ..GetOptions::default() };
         let read = async { self.store.get_opts(&self.path(name), options).await?.bytes().await };
         read.await.map_err(self.failed("read", name))
     }
 
-    /// Writes an object whose name says what is in it: so to write it twice changes nothing.
+    /// Writes a content-addressed object, so writing it twice is harmless.
     pub(crate) async fn write(&self, name: &str, parts: Vec<Bytes>) -> Result<(), BackupError> {
         let payload = PutPayload::from_iter(parts.into_iter().flat_map(chunks));
         self.store.put(&self.path(name), payload).await.map(drop).map_err(self.failed("write", name))
     }
 
-    /// Writes an object that is not there yet. False: it is.
+    /// Creates an object. Returns `false` if it already exists with different content.
     pub(crate) async fn write_new(&self, name: &str, bytes: Bytes) -> Result<bool, BackupError> {
         let payload = PutPayload::from_iter(chunks(bytes.clone()));
         match self.store.put_opts(&self.path(name), payload, PutOptions::from(PutMode::Create)).await {
             Ok(_) => Ok(true),
-            // Perhaps by a try of ours that broke off.
+            // An interrupted attempt of this call may have written it.
             Err(object_store::Error::AlreadyExists { .. }) => Ok(self.read(name).await? == Some(bytes)),
             Err(error) => Err(self.failed("write", name)(error)),
         }
     }
 
-    /// Removes objects. One that is not there is no error: somebody else has removed it.
+    /// Removes objects. A missing object is not an error, because another process may have removed it.
     pub(crate) async fn remove(&self, names: impl Iterator<Item = String>) -> Result<(), BackupError> {
         let paths: Vec<_> = names.map(|name| Ok(self.path(&name))).collect();
         let mut removed = self.store.delete_stream(stream::iter(paths).boxed());
@@ -154,7 +154,7 @@ impl Place {
         Ok(())
     }
 
-    /// The objects below a folder, by their names from there on, with their sizes.
+    /// Lists the objects under a directory, with their relative names and sizes.
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, BackupError> {
         let folder_path = self.path(folder);
         let named = |meta: object_store::ObjectMeta| {
@@ -166,7 +166,7 @@ impl Place {
         listed.try_collect().await.map_err(self.failed("list", folder))
     }
 
-    /// Something that is there; none: it is empty.
+    /// Returns the name of any entry in the location, or `None` if it is empty.
     pub(crate) async fn any(&self) -> Result<Option<String>, BackupError> {
         let root = (!self.root.is_root()).then_some(&self.root);
         let found = self.store.list_with_delimiter(root).await.map_err(self.failed("list", "it"))?;

@@ -1,7 +1,7 @@
-//! Translates the progress of a group from the lanes of a backed-up stream to the restored stream. Pure.
+//! Translates the progress of a group from the lanes of a backed-up stream to the restored stream.
 //!
-//! A restore merges all lanes of a partition into one, so the events that a group has handled may no longer be a prefix. The position is the
-//! first event that it has not handled: no event is skipped.
+//! A restore merges all lanes of a partition into one, so the events that a group has handled may no longer be a
+//! prefix. The new position is the first unhandled event, so that no event is skipped.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,7 +23,7 @@ fn append(ranges: &mut Ranges, range: Range<u64>) {
     }
 }
 
-/// The ranges that overlap `window`, clipped to it.
+/// Returns the ranges that overlap `window`, clipped to it.
 fn within(ranges: &[Range<u64>], window: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let Range { start, end } = window;
     let rest = &ranges[ranges.partition_point(|range| range.end <= start)..];
@@ -101,19 +101,19 @@ impl GroupProgress {
         }
     }
 
-    /// The number of dead letters, redriven or not, whose events were in none of the batches.
+    /// Counts the dead letters, redriven or not, whose events were in none of the batches.
     pub fn letters_without_events(&self) -> usize {
         let saved = self.old_jobs.values().filter(|job| job.again).count();
         saved.saturating_sub(self.jobs.iter().filter(|job| job.again).count())
     }
 
-    /// The number of the first event of a partition that is not handled.
+    /// Returns the number of a partition's first unhandled event.
     pub fn position(&self, partition: Partition) -> u64 {
         let first = self.handled.get(&partition).and_then(|ranges| ranges.first());
         first.filter(|range| range.start == 0).map_or(0, |range| range.end)
     }
 
-    /// The handled events after those positions.
+    /// Returns the ranges of handled events that lie after their partition's position.
     pub fn handled_ahead(&self) -> impl Iterator<Item = (Partition, &Range<u64>)> {
         let all = self
             .handled

@@ -1,7 +1,7 @@
-//! `prune`: removes old backups, and the packs that only they need.
+//! Removes old backups, and the packs that only they need.
 //!
-//! Safe beside a `create`: see the crate's first page. Manifests go before packs, so an interrupted run leaves no backup that lacks some, and
-//! the next run removes the rest.
+//! Pruning is safe during a `create`; see the crate documentation. Manifests are removed before packs, so an
+//! interrupted run leaves no incomplete backup, and the next run removes the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
@@ -15,62 +15,62 @@ use crate::extents::Extents;
 use crate::manifest::{Manifest, PackEntry, StreamEntry};
 use crate::{BackupError, EventsOf, Place};
 
-/// Which backups stay: those that any of these names, and the last one always.
+/// Selects the backups to keep: those that match any rule, and always the latest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Keep {
-    /// So many, the last ones that are whole.
+    /// Keep this many of the latest complete backups.
     pub last: Option<NonZeroUsize>,
-    /// Those that are older than the last one by no more than this. Not by the clock of now: where no new ones are made, none go.
+    /// Keep backups at most this much older than the latest one. The current time is not used, so nothing expires while
+    /// no new backups are made.
     pub within: Option<Duration>,
 }
 
-/// A backup in its place.
+/// A summary of one backup in a location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupRow {
-    /// Its number.
     pub number: u64,
-    /// When it was begun, in milliseconds since 1970.
+    /// The backup's start time, in milliseconds since the Unix epoch.
     pub begun_at_ms: u64,
-    /// From whose copies it was read.
+    /// The region from which the events were read.
     pub region: String,
-    /// Streams in it.
+    /// The number of streams in the backup.
     pub streams: usize,
-    /// Events in it.
+    /// The number of events in the backup.
     pub events: u64,
-    /// Whether the files that it needs are there, with their sizes. What is in them is not looked at.
+    /// Whether all the backup's files exist with the right sizes. Their content is not checked.
     pub is_whole: bool,
-    /// Whether it stays.
+    /// Whether the policy keeps the backup.
     pub is_kept: bool,
 }
 
-/// What [`prune`] would remove.
+/// The backups and packs that [`prune`] would remove.
 pub struct Pruning {
-    /// All backups that are there, the first one first.
+    /// All existing backups, oldest first.
     pub backups: Vec<BackupRow>,
-    /// Bytes that go with those that are not kept, or were left behind by interrupted ones before them.
+    /// The bytes that would be freed, including packs left behind by interrupted runs.
     pub bytes: u64,
-    /// Events that go for good: none of the backups that stay has them whole.
+    /// The events that would be lost permanently, because no kept backup has them intact.
     pub lost: Vec<EventsOf>,
     archive: Archive,
     pub(crate) packs: Vec<(StreamId, PackEntry)>,
 }
 
 impl Pruning {
-    /// The numbers of the backups that go.
+    /// Returns the numbers of the backups to remove.
     pub(crate) fn going(&self) -> Vec<u64> {
         self.backups.iter().filter(|backup| !backup.is_kept).map(|backup| backup.number).collect()
     }
 
-    /// Whether all is to stay as it is.
+    /// Returns whether there is nothing to remove.
     pub fn is_empty(&self) -> bool {
         self.packs.is_empty() && self.going().is_empty()
     }
 }
 
-/// What no backup has that stays.
+/// Counts the events that no kept backup has.
 #[derive(Default)]
 struct Losses {
-    /// Of each stream. What is older mostly is a part of what is newer, and counts once.
+    /// The extents of each stream in kept backups. Extents contained in a newer backup's are not stored again.
     kept: BTreeMap<StreamId, Vec<Extents>>,
     lost: BTreeMap<StreamId, EventsOf>,
 }
@@ -89,7 +89,7 @@ impl Losses {
         let events = match kept.map(|kept| extents.beyond(kept)).min() {
             Some(0) => return,
             Some(offsets) => offsets.min(entry.events()),
-            // Without events, too: its settings go.
+            // Report the stream even if it has no events, because its settings are lost.
             None => entry.events(),
         };
         let lost = self.lost.entry(entry.id).or_insert_with(|| EventsOf { stream: entry.title(), events });
@@ -97,21 +97,21 @@ impl Losses {
     }
 }
 
-/// Looks at what may go. Changes nothing.
+/// Determines what can be removed, without changing anything.
 ///
 /// # Errors
-/// [`BackupError`]; also if any backup cannot be read, as what it needs is not known, and if the last one is not whole: what goes may be the last
-/// that is.
+/// [`BackupError`]. It is an error if any manifest is unreadable, because its packs are then unknown. It is also an
+/// error if the latest backup is incomplete, because pruning could remove the last complete one.
 pub async fn prunable(place: &Place, keep: Keep) -> Result<Pruning, BackupError> {
     let archive = Archive::open(place).await?;
     let numbers = archive.numbers().await?;
-    // After the numbers: what those backups need was there before them.
+    // List packs after manifests, so that every pack of a listed backup is seen.
     let there = archive.packs().await?;
     let mut backups = Vec::new();
     let mut whole = 0;
     let mut losses = Losses::default();
     let mut manifests = std::pin::pin!(archive.manifests(numbers.into_iter().rev()));
-    // By what is in them: one that is still being copied to its place is shorter.
+    // Match packs by hash and not by size, because one that is still being copied into the location is shorter.
     let mut needed: BTreeSet<(StreamId, u64, String)> = BTreeSet::new();
     let mut last: Option<(u64, u64)> = None;
     while let Some(Manifest { number, region, begun_at_ms, streams, .. }) = manifests.try_next().await? {
@@ -152,7 +152,7 @@ pub async fn prunable(place: &Place, keep: Keep) -> Result<Pruning, BackupError>
         }
     }
     backups.reverse();
-    // What was written for a later backup may be taken up by it.
+    // Spare packs written for a later backup, which may still use them.
     let is_over = |pack: &PackEntry| last.is_some_and(|(last, _)| pack.backup <= last);
     let packs: Vec<_> = there
         .into_iter()
@@ -167,7 +167,7 @@ pub async fn prunable(place: &Place, keep: Keep) -> Result<Pruning, BackupError>
 }
 
 impl Keep {
-    /// Whether a backup stays that has so many later whole ones, and was begun so long before the last.
+    /// Returns whether to keep a backup, given the number of newer complete backups and its age relative to the latest.
     fn keeps(self, later: usize, older_by_ms: u64) -> bool {
         later == 0
             || self.last.is_some_and(|last| later < last.get())
@@ -175,10 +175,10 @@ impl Keep {
     }
 }
 
-/// Removes what was found.
+/// Removes the backups and packs in `plan`.
 ///
 /// # Errors
-/// [`BackupError`]. What is still there then is found again.
+/// [`BackupError`]. The next plan includes whatever was not removed.
 pub async fn prune(pruning: &Pruning) -> Result<(), BackupError> {
     pruning.archive.remove(&pruning.going(), &pruning.packs).await
 }

@@ -1,7 +1,7 @@
-//! `restore`: publishes a backup's events anew, into streams that have nothing else.
+//! Restores a backup by republishing its events into streams that contain nothing else.
 //!
-//! What is there already is looked at first, event by event: if it is how the stream begins in the backup, a restore was interrupted, and
-//! goes on behind it. So nothing needs to be noted anywhere, and nothing is stored twice.
+//! Existing events are first compared with the backup. If they are a prefix of it, an earlier restore was interrupted,
+//! and this one resumes after them. No restore state has to be saved, and no event is stored twice.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -25,104 +25,103 @@ use crate::terms::{Terms, TermsBack};
 use crate::usage::{InvoiceHistory, InvoiceNumbers, InvoicedThrough};
 use crate::{BackupError, Finding, Place, Progress, Told};
 
-/// What is to come back.
+/// Selects what to restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
-    /// The backup's number; none: the last one.
+    /// The backup's number, or `None` for the latest.
     pub backup: Option<u64>,
-    /// Of this tenant alone.
+    /// Restore only this tenant.
     pub tenant: Option<String>,
-    /// This stream alone.
+    /// Restore only this stream.
     pub stream: Option<String>,
-    /// What that one is called then.
+    /// A new name for the selected stream.
     pub rename: Option<String>,
-    /// What is there stays as it is, rights too, and only streams come back that are not.
+    /// Restore only missing streams, and leave existing streams and permissions unchanged.
     pub is_missing_only: bool,
 }
 
-/// What a restore would do.
+/// The changes that a restore would make.
 pub struct Plan {
-    /// What comes back of streams.
+    /// The plan for each selected stream.
     pub streams: Vec<StreamPlan>,
     /// The backup's number.
     pub backup: u64,
-    /// Of which cluster it is.
+    /// The id of the backed-up cluster.
     pub cluster: String,
-    /// Service accounts that come back.
+    /// The number of service accounts to restore.
     pub service_accounts: usize,
-    /// Grants that come back.
+    /// The number of grants to restore.
     pub grants: usize,
-    /// Organisations, quotas, budgets and rate cards that come back.
+    /// The numbers of organisations, quotas, budgets and rate cards to restore.
     pub terms: TermsBack,
-    /// Consumer groups and work queues in the wanted streams.
+    /// The number of consumer groups and work queues in the selected streams.
     pub groups: usize,
-    /// Events of the wanted streams that the backup lacks, and why.
+    /// Messages on the events of the selected streams that the backup lacks, and why.
     pub lacking: Vec<String>,
-    /// The regions that these belong to.
+    /// The regions that the groups belong to.
     pub group_regions: BTreeSet<String>,
-    /// Whether streams that have something else stay as they are, and the others come back.
+    /// Whether conflicting streams are skipped instead of failing the restore.
     pub passes_by: bool,
     archive: Archive,
-    /// With what is wanted alone.
+    /// The manifest, filtered to the selected entries.
     manifest: Manifest,
     /// The stream system/usage, if invoice numbers are to continue in another cluster.
     usage: Option<StreamEntry>,
 }
 
-/// What a restore would do about a stream.
+/// The changes that a restore would make to one stream.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StreamPlan {
-    /// Its tenant.
     pub tenant: String,
-    /// What it will be called.
+    /// The stream's name after the restore.
     pub name: String,
-    /// Events in the backup.
+    /// The number of events in the backup.
     pub events: u64,
-    /// Its settings in the backup. It comes back without their retention.
+    /// The stream's settings in the backup. Retention settings are not restored.
     pub settings: v1::StreamSettings,
-    /// What there is of it.
+    /// The stream's current state in the cluster.
     pub state: State,
-    /// Its settings in the cluster, if it is there.
+    /// The stream's settings in the cluster, if it exists.
     pub present: Option<v1::StreamSettings>,
     held: Held,
-    /// End of the restored events in a dead-letter stream that has received more letters since.
+    /// The end of the restored events in a dead-letter stream that has received more dead letters since.
     restored_end: Option<Cursor>,
 }
 
-/// What is there of a stream.
+/// The events that a target stream already has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Held {
-    /// Events of each partition.
+    /// The number of events in each partition.
     events: Events,
-    /// Events that it had before these, and that are gone.
+    /// The number of earlier events that were deleted.
     dropped: u64,
 }
 
 type Events = BTreeMap<Partition, u64>;
 
-/// What there is of a stream that is to come back.
+/// The state of a restore's target stream, compared with the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// No stream of that name.
+    /// The stream does not exist.
     New,
-    /// The stream, and no event.
+    /// The stream exists and has no events.
     Empty,
-    /// So many events, which are how the backup begins.
+    /// The stream has this many events, which are a prefix of the backup.
     Begun(u64),
-    /// All of it.
+    /// The stream has all events of the backup.
     Whole,
-    /// Something else: why nothing can come back there.
+    /// The stream cannot be restored into, for the given reason.
     InTheWay(String),
-    /// The backup is not what it was, and why.
+    /// The backup is corrupt, for the given reason.
     Damaged(String),
 }
 
 impl State {
-    /// The same, unless there is a reason why nothing is to come back. `is_emptied`: by a retention or a trim, and nobody has named the stream.
-    /// `lost`: a file that is not there.
+    /// Replaces a restorable state with an error if something blocks the restore. `is_emptied` means that retention or
+    /// a trim deleted events and the stream was not selected by name. `missing_pack` describes a missing file.
     fn judged(self, is_emptied: bool, lost: Option<String>) -> Self {
         match (self, lost) {
-            // Mostly that was meant so, and its readers expect no old events.
+            // The deletion was probably intended, and the stream's readers do not expect old events.
             (Self::New | Self::Empty | Self::Begun(_), _) if is_emptied => Self::InTheWay(
                 "the stream's events were deleted by retention or a trim; to restore them, pass --stream NAME"
                     .to_owned(),
@@ -133,36 +132,36 @@ impl State {
     }
 }
 
-/// What came back.
+/// The outcome of a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
-    /// Streams, also those that were there whole.
+    /// The number of restored streams, including those that were already complete.
     pub streams: usize,
-    /// Events that were published now.
+    /// The number of events that this run published.
     pub events: u64,
-    /// Streams that stay as they were, as they have something else.
+    /// The streams that were left unchanged because of a conflict.
     pub passed_by: Vec<Finding>,
-    /// Streams that did not come back whole, as the backup is damaged.
+    /// The streams that were not fully restored because the backup is damaged.
     pub damaged: Vec<Finding>,
-    /// Streams that did not come back whole, as they could not be made to take a large event.
+    /// The streams that were not fully restored because their size limit could not be raised for an event.
     pub too_large: Vec<Finding>,
-    /// Organisations, quotas, budgets and rate cards that the cluster did not take, and why.
+    /// Messages on the organisations, quotas, budgets and rate cards that the cluster rejected.
     pub refused: Vec<String>,
-    /// Consumer groups and work queues.
+    /// The outcome for consumer groups and work queues.
     pub groups: RestoredGroups,
-    /// The numbers after which the cluster now continues, if the restore set them.
+    /// The invoice numbers after which the cluster now continues, if the restore set them.
     pub invoice_numbers: Option<InvoiceNumbers>,
     /// The last month that the backed-up cluster invoiced, by organisation.
     pub invoiced_through: BTreeMap<String, InvoicedThrough>,
 }
 
-/// Why not all of a stream came back, though others can.
+/// A failure that stops the restore of one stream, but not of the others.
 enum Stopped {
     Damaged(String),
     TooLarge(String),
 }
 
-/// Looks at what there is. Changes nothing.
+/// Compares the backup with the cluster and plans the restore, without changing anything.
 ///
 /// # Errors
 /// [`BackupError`]
@@ -178,13 +177,14 @@ pub async fn plan(
     let usage = manifest.streams.extract_if(.., |entry| entry.is_usage()).next();
     let is_all = wanted.tenant.is_none() && wanted.stream.is_none() && !wanted.is_missing_only;
     let is_other_cluster = client.admin().topology().await?.cluster_uuid != manifest.cluster;
-    // Nobody wants an empty stream back, unless he names its backup.
+    // Treat an empty stream as absent, unless the user chose the backup explicitly.
     let has = |manifest: &Manifest, name: &str| {
         let is_wanted = |entry: &StreamEntry| wanted.backup.is_some() || !by_partition(entry).is_empty();
         manifest.streams.iter().any(|entry| entry.name == name && is_wanted(entry))
     };
     if let Some(name) = wanted.stream.as_ref().filter(|name| !has(&manifest, name)) {
-        // It was deleted before the last backup, mostly, and perhaps made again.
+        // The stream was probably deleted before this backup, and perhaps recreated. Look for an earlier backup that
+        // has it.
         let lacks = if manifest.has(name) { "no events of stream" } else { "no stream" };
         let numbers = archive.numbers().await?.into_iter().rev().filter(|number| *number < manifest.number);
         let mut earlier = std::pin::pin!(archive.manifests(numbers));
@@ -252,7 +252,7 @@ pub async fn plan(
     })
 }
 
-/// Takes out what is not wanted.
+/// Removes the entries that `options` does not select.
 fn choose(manifest: &mut Manifest, wanted: &Wanted, place: &str) -> Result<(), BackupError> {
     let is_whose = |tenant: &str| wanted.tenant.as_ref().is_none_or(|wanted| wanted == tenant);
     let is_it = |entry: &StreamEntry| {
@@ -286,7 +286,8 @@ fn choose(manifest: &mut Manifest, wanted: &Wanted, place: &str) -> Result<(), B
     }
     manifest.streams.retain(is_it);
     if wanted.stream.is_some() || wanted.is_missing_only {
-        // Rights and names are for all of a tenant. Those that were taken away since do not come back unasked.
+        // Permissions and billing apply to a whole tenant. A partial restore must not bring back entries that were
+        // removed since.
         manifest.access = None;
         manifest.terms = None;
         manifest.share_groups.clear();
@@ -304,7 +305,7 @@ fn choose(manifest: &mut Manifest, wanted: &Wanted, place: &str) -> Result<(), B
     Ok(())
 }
 
-/// A stream of the cluster that a stream of the backup is to become.
+/// A stream in the cluster, and the backed-up stream to restore into it.
 struct There<'a> {
     archive: &'a Archive,
     entry: &'a StreamEntry,
@@ -313,7 +314,7 @@ struct There<'a> {
     patience: Duration,
 }
 
-/// What there is, with the stream's settings.
+/// A target stream's state, settings and existing events.
 type Seen = (State, Option<v1::StreamSettings>, Held);
 
 impl There<'_> {
@@ -338,14 +339,15 @@ impl There<'_> {
         Ok((state, Some(settings), held))
     }
 
-    /// What is left of the stream counts, and stays: it may have been emptied by a retention or a trim that was a mistake.
+    /// Compares the stream's retained events with the backup. Deleted events are ignored, because retention or a trim
+    /// may have removed them by mistake.
     async fn compare(&self, looked: &mut Progress, told: Told<'_>) -> Result<(State, Held), BackupError> {
         let in_the_way = |why: String| Ok((State::InTheWay(why), Held::default()));
         let latest = self.client.latest(self.name).await?;
         if latest.cursor.lanes().all(|(_, next)| next == Offset::ZERO) {
             return Ok((State::Empty, Held::default()));
         }
-        // What is about to go may still be on disks.
+        // Use the retention state, because events that are about to be deleted may still be on disk.
         let kept = self.client.admin().retention(self.name, None).await?.lanes;
         let kept = kept.into_iter().filter_map(|of| Some((Lane::try_from(of.lane.as_ref()?).ok()?, of)));
         let kept: HashMap<Lane, v1::KeptLane> = kept.collect();
@@ -381,7 +383,7 @@ impl There<'_> {
         }
         let mut from = Cursor::start(latest.cursor.stream);
         lanes.iter().for_each(|(lane, first, _)| from.set(lane.origin, lane.partition, *first));
-        // The first event of each partition mostly tells, without reading all.
+        // Compare each partition's first event first, which usually finds a conflict without reading everything.
         let firsts: Events = held.keys().map(|partition| (*partition, 1)).collect();
         for events in [&firsts, &held] {
             let kept = match self.digests_kept(events, looked, told).await {
@@ -421,7 +423,8 @@ impl There<'_> {
         Ok((self.digests_there(&wanted, &from).await? == backed_up).then_some(end))
     }
 
-    /// Why what this region has dropped is not gone everywhere: there it would be twice.
+    /// Returns a conflict message if another region may still have events that this one deleted, because the restore
+    /// would duplicate them there.
     async fn kept_elsewhere(
         &self,
         end: &Cursor,
@@ -455,7 +458,7 @@ impl There<'_> {
         Ok(None)
     }
 
-    /// Of the events that the cluster has, by partition.
+    /// Returns a digest per partition of the first `existing` events in the cluster, starting at `from`.
     async fn digests_there(&self, held: &Events, from: &Cursor) -> Result<Vec<blake3::Hash>, BackupError> {
         let from = StartFrom::Cursor(from.clone());
         let options = ConsumerOptions { from, timeout: self.patience, ..ConsumerOptions::default() };
@@ -464,7 +467,7 @@ impl There<'_> {
         let mut came = Instant::now();
         while !beginning.is_reached() {
             let Ok(item) = timeout_at(came + self.patience, consumer.next()).await else {
-                // Some of them went meanwhile: that is no digest of anything.
+                // Some events were deleted in the meantime. An empty result matches nothing.
                 return Ok(Vec::new());
             };
             if let Item::Event(event) = item? {
@@ -477,7 +480,7 @@ impl There<'_> {
         Ok(beginning.digests())
     }
 
-    /// Of as many events in the backup.
+    /// Returns a digest per partition of the first `existing` events in the backup.
     async fn digests_kept(
         &self,
         held: &Events,
@@ -499,7 +502,7 @@ impl There<'_> {
     }
 }
 
-/// The first so many events of each partition.
+/// Hashes a given number of leading events in each partition.
 struct Beginning {
     left: BTreeMap<Partition, (u64, blake3::Hasher)>,
 }
@@ -514,7 +517,7 @@ impl Beginning {
         self.left.values().all(|(left, _)| *left == 0)
     }
 
-    /// False: it comes later.
+    /// Hashes an event. Returns `false` if it lies beyond the prefix.
     fn add(&mut self, partition: Partition, event: &BatchEvent) -> bool {
         let Some((left, hasher)) = self.left.get_mut(&partition).filter(|(left, _)| *left > 0) else {
             return false;
@@ -540,7 +543,7 @@ impl Beginning {
     }
 }
 
-/// How many events a backup has of each partition, from all regions.
+/// Counts a backup's events in each partition, over all regions.
 fn by_partition(entry: &StreamEntry) -> Events {
     let mut events = Events::new();
     for lane in entry.lanes.iter().filter(|lane| lane.reached.events > 0) {
@@ -549,7 +552,8 @@ fn by_partition(entry: &StreamEntry) -> Events {
     events
 }
 
-/// Why nothing comes back into a stream with events that this region did not publish. `own`: it has some of this one, too.
+/// Returns the conflict message for a stream with events from other regions. `has_local` means that it also has events
+/// from this region.
 fn written_by(own: bool, others: &BTreeSet<&str>) -> String {
     let mut others = others.iter();
     match (own, others.next(), others.next()) {
@@ -561,7 +565,7 @@ fn written_by(own: bool, others: &BTreeSet<&str>) -> String {
     }
 }
 
-/// Says what is in the way, and what to do that costs nothing of it.
+/// Lists the conflicts, and suggests a remedy that deletes no data.
 fn refusal(in_the_way: &[String], has_more: bool) -> String {
     let advice = if has_more {
         "Add --missing-only to skip these streams and restore the others"
@@ -574,12 +578,12 @@ fn refusal(in_the_way: &[String], has_more: bool) -> String {
     )
 }
 
-/// Executes the plan. A repeated call resumes an interrupted restore. `regions` has a client for each region of the cluster that is among
-/// [`Plan::group_regions`].
+/// Executes the plan. A repeated call resumes an interrupted restore. `regions` has a client for each region of the
+/// cluster that is among [`RestorePlan::group_regions`].
 ///
 /// # Errors
-/// [`BackupError`]; nothing is changed if anything is in the way that is not to be passed by. A stream whose part of the backup is damaged is no
-/// error, nor is one that cannot be made to take a large event: the others come back.
+/// [`BackupError`]. Nothing is changed if there is a conflict that is not to be skipped. A stream that is damaged in
+/// the backup, or that rejects a large event, is reported in the summary while the others are restored.
 pub async fn restore(
     plan: &Plan,
     client: &Client,
@@ -612,10 +616,10 @@ pub async fn restore(
         for (name, description) in &access.service_accounts {
             admin.create_service_account(name, description).await?;
         }
-        // An existing home stays: changing it would move running clients to another tenant.
+        // Keep existing home tenants, because changing one would move running clients to another tenant.
         let homes = if access.home_tenants.is_empty() { vec![] } else { admin.list_home_tenants().await? };
         let has_home = |name: &str| homes.iter().any(|home| home.principal == name);
-        // Before the grants, whose order would otherwise choose an automatic home.
+        // Set home tenants before grants, whose order would otherwise choose an automatic home tenant.
         for (principal, home) in access.home_tenants.iter().filter(|(name, _)| !has_home(name)) {
             let (principal, tenant) = (principal.clone(), home.tenant.clone());
             admin.set_home_tenant(v1::HomeTenant { principal, tenant, automatic: home.automatic }).await?;
@@ -646,7 +650,8 @@ pub async fn restore(
                     There { archive: &plan.archive, entry, client: &client, name: &stream.name, patience };
                 let mut limit = Limit::new(&client, &stream.tenant, &stream.name, patience);
                 let stopped = Box::pin(publish(&there, stream, &mut limit, &mut so_far, told)).await;
-                // Also after a failure: the next run would take the raised limit for the stream's own.
+                // Reset the limit even after a failure, or the next run would take the raised limit for the original
+                // one.
                 Box::pin(limit.put_back()).await?;
                 restored.events = so_far.events;
                 match stopped? {
@@ -664,7 +669,7 @@ pub async fn restore(
             complete.push((stream, entry, end));
         }
     }
-    // After all streams, because a queue writes to its dead-letter stream.
+    // Restore groups after all streams, because a queue writes to its dead-letter stream.
     for (stream, entry, end) in complete {
         let of_stream = |client| of_tenant(client, &stream.tenant, patience);
         let mut clients = BTreeMap::from([(plan.manifest.region.clone(), of_stream(client)?)]);
@@ -681,7 +686,8 @@ pub async fn restore(
             GroupRestore { archive, entry, name, client, regions: &clients, if_exists, timeout: patience };
         Box::pin(groups.run(end, &mut restored.groups)).await?;
     }
-    // Last, so that no quota holds the events back, and a cluster that meters nothing yet does not bill them again.
+    // Restore billing last, so that no quota throttles the events, and a cluster that is not metering yet does not
+    // bill them again.
     if let Some(terms) = &plan.manifest.terms {
         restored.refused = Box::pin(terms.put(&admin)).await?;
     }
@@ -700,7 +706,7 @@ pub async fn restore(
     Ok(restored)
 }
 
-/// Publishes what a stream lacks. Some: why not all of it.
+/// Publishes the events that a stream does not have yet. Returns the failure if not all could be restored.
 async fn publish(
     there: &There<'_>,
     stream: &StreamPlan,
@@ -712,11 +718,11 @@ async fn publish(
     let mut batches = MergedBatches::new(archive, entry);
     let mut next = batches.next().await;
     if let Err(BackupError::Damaged(why)) = &next {
-        // Before the stream is made: an empty one would look as if it had come back.
+        // Fail before creating the stream, because an empty stream would look as if it had been restored.
         return Ok(Some(Stopped::Damaged(format!("{why}; none of the stream's events were restored"))));
     }
     if stream.state == State::New {
-        // Its retention is left to whoever restores: some of what comes back would go at once.
+        // Leave retention to the operator, because it could delete restored events immediately.
         let settings = v1::StreamSettings {
             retention_ms: None,
             retention_bytes: None,

@@ -45,7 +45,8 @@ impl S3Settings {
             ));
         }
         let mut builder = AmazonS3Builder::new();
-        // A bucket with Object Lock refuses uploads without a checksum. The opt-out is that of the AWS SDKs.
+        // A bucket with Object Lock rejects uploads without a checksum. The opt-out variable is the same as in the AWS
+        // SDKs.
         let checksums = self.0.get("AWS_REQUEST_CHECKSUM_CALCULATION");
         if !checksums.is_some_and(|when| when.eq_ignore_ascii_case("when_required")) {
             builder = builder.with_checksum_algorithm(Checksum::SHA256);
@@ -84,7 +85,8 @@ mod tests {
         S3Settings::new(variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())))
     }
 
-    /// A loopback stand-in for the store and for both credential services. Returns its URL and the heads of the requests, in lower case.
+    /// Starts a loopback mock of the store and both credential services. Returns its URL and the request heads in lower
+    /// case.
     fn stand_in() -> (String, Receiver<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -110,7 +112,8 @@ mod tests {
         (url, received)
     }
 
-    /// The process environment is not read, and every address, including the fallback for credentials, is the stand-in's.
+    /// Builds a client that ignores the process environment. Every address, including the credential fallback, points
+    /// to the mock.
     fn client(stand_in: &str, more: &[(&str, &str)]) -> AmazonS3 {
         let loopback = ["AWS_METADATA_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_STS"];
         let variables = [&loopback.map(|name| (name, stand_in))[..], more].concat();

@@ -1,7 +1,7 @@
-//! What is agreed with those who use the cluster: rate cards, organisations, budgets, quotas, and that usage is metered.
+//! Backs up and restores the billing configuration: rate cards, organisations, budgets, quotas and metering.
 //!
-//! Usage and invoices are in the stream system/usage, which is copied like any other. A restore never changes a row that is there, as
-//! an old price would become a card's newest version.
+//! Usage and invoices are in the stream system/usage, which is copied like any other. A restore never changes an
+//! existing entry, because an old price would become a rate card's newest version.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -100,7 +100,7 @@ fn rejection(resource: &str, result: Result<(), SdkError>) -> Result<Option<Stri
     }
 }
 
-/// Rows as protobuf in base64, as the settings of streams are kept.
+/// Serialises rows as base64-encoded protobuf, like stream settings.
 mod encoded {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
@@ -122,8 +122,8 @@ mod encoded {
     }
 }
 
-/// How long windows are, as the row of system/usage says. None: this client sees no such stream. GetMetering would have a node read all
-/// usage, and fail where it cannot.
+/// Reads the metering window from the labels of system/usage, or returns `None` if this client sees no such stream.
+/// `GetMetering` is avoided because it makes a node read all usage, and fails if the node cannot.
 async fn window_ms(client: &Client, patience: Duration) -> Result<Option<u64>, SdkError> {
     let tenant = TenantName::system();
     let tenants = client.admin().list_tenants().await?;
@@ -139,7 +139,8 @@ async fn window_ms(client: &Client, patience: Duration) -> Result<Option<u64>, S
 }
 
 impl Terms {
-    /// For the backup after the one of number `last`, which has `before`. None: there are none.
+    /// Reads the configuration for the next backup. `last` is the number of the previous backup, and `previous` its
+    /// configuration. Returns `None` if there is no configuration.
     pub async fn read(
         client: &Client,
         patience: Duration,
@@ -154,7 +155,7 @@ impl Terms {
         Ok(Some(if sees_all { seen } else { Self::unread_since(last, before) }))
     }
 
-    /// A part of them would pass for all, and the others for deleted.
+    /// Keeps the previous configuration, because a partial view would make the hidden entries look deleted.
     fn unread_since(last: u64, before: Option<Self>) -> Self {
         match before {
             Some(before) => Self { as_of: before.as_of.or(Some(last)), ..before },
@@ -162,7 +163,7 @@ impl Terms {
         }
     }
 
-    /// What is lacking of them, and why.
+    /// Returns a message on what the backup omits for lack of permission.
     pub fn unseen(&self) -> Option<String> {
         let (what, why) = (
             "organisations, quotas, budgets and rate cards",
@@ -174,7 +175,7 @@ impl Terms {
         })
     }
 
-    /// The tenants that they name.
+    /// Returns the tenants that the configuration refers to.
     pub fn tenants(&self) -> impl Iterator<Item = &String> {
         let members = self.organisations.iter().flat_map(|row| &row.tenants).map(|tenant| &tenant.name);
         members.chain(self.quotas.iter().map(|quota| &quota.tenant).filter(|tenant| !tenant.is_empty()))
@@ -184,7 +185,7 @@ impl Terms {
         self.quotas.iter().any(|quota| quota.stored_bytes.or(quota.mirrored_bytes).is_some())
     }
 
-    /// Those that the cluster does not have.
+    /// Keeps only the entries that the cluster does not have.
     pub async fn missing(self, client: &Client, patience: Duration) -> Result<Self, BackupError> {
         Ok(self.without(&Self::list(client, patience).await?))
     }

@@ -17,10 +17,11 @@ use crate::{BackupError, Place};
 /// Receives usage frames: the lane's origin, the offset and the value.
 pub type FrameVisitor<'a> = &'a mut (dyn FnMut(Origin, Offset, &[u8]) + Send);
 
-/// Visits the usage frames of a backup (by default the last one) in the order that the ledger needs. Returns when the backup began.
+/// Visits the usage frames of a backup, by default the latest, in the order that the ledger needs. Returns the backup's
+/// start time.
 ///
 /// # Errors
-/// [`BackupError`]: also if the backup has no usage, or only a part of it.
+/// [`BackupError`], including if the backup has no usage or only a part of it.
 pub async fn read_usage(
     place: &Place,
     number: Option<u64>,
@@ -68,32 +69,32 @@ async fn visit_frames(
     Ok(())
 }
 
-/// The highest numbers that were given to an invoice and to a credit note.
+/// The highest invoice and credit note numbers issued.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InvoiceNumbers {
-    /// 0: there was no invoice.
+    /// 0 if no invoice was issued.
     pub invoices: u64,
-    /// 0: there was no credit note.
+    /// 0 if no credit note was issued.
     pub credit_notes: u64,
 }
 
-/// How far the backed-up cluster had invoiced an organisation.
+/// The last month for which the backed-up cluster invoiced an organisation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct InvoicedThrough {
-    /// As `2026-03`.
+    /// The month, such as `2026-03`.
     pub month: String,
-    /// This cluster has the opening balance, so commitments and credits continue.
+    /// Whether this cluster has the opening balance, so that commitments and credits continue.
     pub carried_over: bool,
 }
 
-/// The organisations, invoices and credit notes in a backup. Each fact may be there more than once, and in any order.
+/// The organisations, invoices and credit notes in a backup. Facts may be repeated and arrive in any order.
 #[derive(Debug, Default)]
 pub(crate) struct InvoiceHistory {
     numbers: InvoiceNumbers,
-    /// The newest version of each, by id.
+    /// The newest version of each organisation, by id.
     organisations: BTreeMap<u64, v1::Organisation>,
     deleted: BTreeSet<u64>,
-    /// By organisation id and number.
+    /// Invoices by organisation id, then invoice number.
     invoices: BTreeMap<u64, BTreeMap<String, v1::Invoice>>,
     /// The result of the restore, by organisation name.
     pub last_months: BTreeMap<String, InvoicedThrough>,
@@ -128,7 +129,7 @@ impl InvoiceHistory {
         Ok(is_changed.then_some(self.numbers))
     }
 
-    /// The balance of each existing organisation that was ever invoiced, by name.
+    /// Returns the balance of each existing organisation that was ever invoiced, by name.
     fn opening_balances(&self) -> Result<BTreeMap<String, v1::OpeningBalance>, BackupError> {
         let InvoiceNumbers { invoices, credit_notes } = self.numbers;
         let mut balances = BTreeMap::new();

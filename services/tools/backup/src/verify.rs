@@ -1,4 +1,4 @@
-//! `verify`: whether a backup is whole, and whether the cluster has the same bytes.
+//! Verifies that a backup is intact, and optionally that the cluster stores the same bytes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -13,43 +13,42 @@ use crate::manifest::{Manifest, StreamEntry};
 use crate::pack::{LaneName, PackedBatch, Positions};
 use crate::{BackupError, Place, Progress, Told};
 
-/// What was found.
+/// The result of verifying a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verified {
-    /// The backup's number in its place.
+    /// The backup's number in its location.
     pub number: u64,
-    /// Of which cluster it is.
+    /// The id of the backed-up cluster.
     pub cluster: String,
-    /// Streams in it.
+    /// The number of streams in the backup.
     pub streams: usize,
-    /// Events that were read.
+    /// The number of events read.
     pub events: u64,
-    /// Bytes of their batches.
+    /// The size of the batches read.
     pub bytes: u64,
-    /// Those of them of which the cluster has the same bytes; none: it was not asked.
+    /// The number of events that are identical in the cluster, or `None` if there was no comparison.
     pub proven: Option<u64>,
-    /// What the backup does not have, and why: nobody had it when it was made, or who made it might not see it.
+    /// Messages on what the backup omits, because it was unavailable or the credentials could not read it.
     pub lacking: Vec<String>,
-    /// Whether files of the backup are not what was written.
+    /// Whether any file of the backup is missing or corrupt.
     pub is_damaged: bool,
-    /// What is not as it is to be.
+    /// The problems found.
     pub findings: Vec<Finding>,
 }
 
-/// Something that is not as it is to be.
+/// A problem with one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// `TENANT/STREAM`.
+    /// The stream's name as `TENANT/STREAM`.
     pub stream: String,
-    /// What it is.
     pub what: String,
 }
 
-/// Reads a backup, the last one if no number is given, and proves each byte by the digests that were written with it. With a client also
-/// by those that its region makes now of what is on its disks.
+/// Reads a backup, by default the latest, and checks every byte against its stored digests. With a client, also
+/// compares it with digests that the region computes from its disks.
 ///
 /// # Errors
-/// [`BackupError`]. What is damaged is no error but a finding.
+/// [`BackupError`]. Damage is reported as a finding, not as an error.
 pub async fn verify(
     place: &Place,
     number: Option<u64>,
@@ -115,9 +114,9 @@ pub async fn verify(
     Ok(verified)
 }
 
-/// The cluster that a backup is held against.
+/// The cluster that a backup is compared with.
 struct Cluster {
-    /// What streams are called now. One that is not there was deleted.
+    /// The tenant client and current name of each stream. Deleted streams have no entry.
     names: HashMap<StreamId, (Client, String)>,
     regions: BTreeMap<RegionId, String>,
 }
@@ -152,7 +151,7 @@ impl Cluster {
         Ok(Self { names, regions: manifest.regions.clone() })
     }
 
-    /// What of a stream can be held against each other: what this region has.
+    /// Returns a hasher limited to the offset ranges that this region stores of a stream.
     async fn runs(&mut self, entry: &StreamEntry) -> Result<Runs, BackupError> {
         let Some((client, name)) = self.names.get(&entry.id) else { return Ok(Runs::default()) };
         let extents = match client.admin().list_lanes(name).await {
@@ -170,7 +169,7 @@ impl Cluster {
         Ok(Runs { held: held.collect(), runs: Vec::new(), last: HashMap::new() })
     }
 
-    /// How many events the region's disks have as the backup has them.
+    /// Compares the hashed ranges with the region's disks, and returns the number of matching events.
     async fn prove(
         &self,
         entry: &StreamEntry,
@@ -205,7 +204,7 @@ impl Cluster {
             }
         }
         if !other.is_empty() {
-            // What went from the cluster meanwhile is no difference.
+            // Events that the cluster deleted in the meantime are not a difference.
             let extents = client.admin().list_lanes(name).await?;
             let is_there = |run: &Run| {
                 let extent = extents.iter().find(|extent| LaneName::from(extent.lane) == run.lane);
@@ -220,17 +219,17 @@ impl Cluster {
     }
 }
 
-/// Parts of lanes that a backup and a region both have, with what the backup has of them.
+/// Hashes the backup's batches in the ranges that the region also stores.
 #[derive(Default)]
 struct Runs {
-    /// From where to where the region has each lane.
+    /// The offset range that the region stores of each lane.
     held: HashMap<LaneName, (Offset, Offset)>,
     runs: Vec<Run>,
-    /// The last run of each lane.
+    /// The index in `runs` of each lane's last run.
     last: HashMap<LaneName, usize>,
 }
 
-/// Events without a gap.
+/// A contiguous range of a lane, and the hash of its batches.
 struct Run {
     lane: LaneName,
     first: Offset,

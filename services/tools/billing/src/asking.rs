@@ -1,4 +1,4 @@
-//! What all commands on billing do alike: whom they ask, and what they say of a refusal.
+//! Arguments and error handling shared by the billing commands.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use meridian_terminal::near::{self, MayBeRefusal as _};
 use meridian_terminal::{human, question};
 use meridian_types::TenantName;
 
-/// Whom to ask, and for how long.
+/// Options that select the node to connect to and the request timeout.
 #[derive(Debug, clap::Args)]
 pub struct Asked {
     /// Fail if no node responds within this time.
@@ -20,22 +20,22 @@ pub struct Asked {
 }
 
 impl Asked {
-    /// Any node: bills are the same everywhere.
+    /// Returns an admin client for any node, since billing data is the same in all regions.
     pub fn admin(&self) -> Result<Admin, Failure> {
         Ok(self.client()?.admin())
     }
 
-    /// A node of that region.
+    /// Returns an admin client for a node in `region`.
     pub fn admin_in(&self, region: String) -> Result<Admin, Failure> {
         Ok(self.whom.region(Some(region), self.timeout)?.admin())
     }
 
-    /// For the streams that the cluster writes itself.
+    /// Returns a client for the system tenant, whose streams the cluster writes itself.
     pub fn client(&self) -> Result<Client, Failure> {
         self.whom.client_of(TenantName::system(), self.timeout)
     }
 
-    /// The same, as that region has them, if one is named.
+    /// Like `client`, but connects to `region` if one is given.
     pub fn client_in(&self, region: Option<String>) -> Result<Client, Failure> {
         region.map_or_else(
             || self.client(),
@@ -44,7 +44,7 @@ impl Asked {
     }
 }
 
-/// For what cannot be undone.
+/// The `--yes` flag of commands that cannot be undone.
 #[derive(Debug, clap::Args)]
 pub struct Sure {
     /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
@@ -53,7 +53,7 @@ pub struct Sure {
 }
 
 impl Sure {
-    /// Goes on unless somebody says no.
+    /// Prompts for confirmation unless `--yes` was given. Fails if the user declines.
     pub fn ask(&self, question: &str) -> Result<(), Failure> {
         match self.yes {
             true => Ok(()),
@@ -63,7 +63,7 @@ impl Sure {
     }
 }
 
-/// For what is deleted.
+/// The `--ignore-not-found` flag of delete commands.
 #[derive(Debug, clap::Args)]
 pub struct IfThere {
     /// Succeed even if the object does not exist.
@@ -72,7 +72,8 @@ pub struct IfThere {
 }
 
 impl IfThere {
-    /// What becomes of deleting a thing that is not there: it may be misspelt.
+    /// Handles the deletion of an object that does not exist. This is an error by default, because the name may be
+    /// misspelt.
     pub fn is_not(&self, missing: Failure) -> Outcome {
         if !self.ignore_not_found {
             return Err(missing);
@@ -82,7 +83,7 @@ impl IfThere {
     }
 }
 
-/// A name that was typed.
+/// A resource name entered by the user.
 #[derive(Clone, Copy, Debug)]
 pub enum Name<'a> {
     Organisation(&'a str),
@@ -96,7 +97,7 @@ impl<'a> Name<'a> {
         name
     }
 
-    /// Those of its kind that the caller sees, as far as they are told at once.
+    /// Lists the names of this kind that the caller can see. Returns an empty list if the request fails or is slow.
     async fn others(self, admin: &Admin) -> Vec<String> {
         let names = async {
             Ok::<Vec<String>, SdkError>(match self {
@@ -111,14 +112,14 @@ impl<'a> Name<'a> {
         names.ok().and_then(Result::ok).unwrap_or_default()
     }
 
-    /// Says so, if it was typed and there is none of this name.
+    /// Prints a warning if the name is not empty and no such resource exists.
     pub async fn note_if_missing(self, admin: &Admin) {
         if !self.text().is_empty() && !self.others(admin).await.iter().any(|other| other == self.text()) {
             eprintln!("meridian: {}", self.missing(admin).await.message);
         }
     }
 
-    /// That there is none of this name.
+    /// Builds a not-found error that suggests similar names.
     pub async fn missing(self, admin: &Admin) -> Failure {
         let (kind, command) = match self {
             Self::Organisation(_) => ("organisation", "organisation"),
@@ -129,7 +130,7 @@ impl<'a> Name<'a> {
     }
 }
 
-/// An empty list of an organisation's things may be that of a misspelt name.
+/// Fails if `items` is empty because the organisation does not exist, which suggests a misspelt name.
 pub async fn check_listed<T>(admin: &Admin, organisation: &str, listed: &[T]) -> Result<(), Failure> {
     if listed.is_empty()
         && !organisation.is_empty()
@@ -140,7 +141,7 @@ pub async fn check_listed<T>(admin: &Admin, organisation: &str, listed: &[T]) ->
     Ok(())
 }
 
-/// That there is no `what`, which is called `name`; `command` lists the `others`.
+/// Builds a not-found error for `name` that suggests similar `existing` names and points to `meridian <command> list`.
 pub fn missing(what: &str, name: &str, others: &[String], command: &str) -> Failure {
     let like = near::among(name, others.iter().map(String::as_str));
     let message =
@@ -148,7 +149,7 @@ pub fn missing(what: &str, name: &str, others: &[String], command: &str) -> Fail
     Failure { exit: Exit::Refused, message: human::plain(&message) }
 }
 
-/// What is said of an error. A refusal may quote anybody's text.
+/// Converts an SDK error to a `Failure`. The message is escaped, because it may quote untrusted text.
 pub fn failure(error: SdkError) -> Failure {
     if let SdkError::Foreign { endpoints, code, .. } = &error
         && code == "Unimplemented"
@@ -163,7 +164,8 @@ pub fn failure(error: SdkError) -> Failure {
     Failure { exit, message: human::plain_lines(&message) }
 }
 
-/// What was asked about things of these names: where one is not there, the refusal has those of like names.
+/// Converts the result of a request that refers to `names`. If one of them was not found, the error suggests similar
+/// names.
 pub async fn about<T>(
     admin: &Admin,
     names: impl IntoIterator<Item = Name<'_>>,

@@ -1,4 +1,4 @@
-//! `meridian budget`: what an organisation means to spend in a month.
+//! Implements `meridian budget`, which manages the monthly spending targets of organisations.
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::asking::{Asked, IfThere, Name, about, check_listed, failure, missing};
 use super::words::{self, not_among};
 
-/// What to do with budgets.
+/// Subcommands of `meridian budget`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create or update a budget. Fields that you omit are unchanged. A budget only warns; it does not limit usage.
@@ -23,7 +23,7 @@ pub enum Command {
     Delete(Delete),
 }
 
-/// One budget.
+/// Arguments that identify a budget.
 #[derive(Debug, Args)]
 struct Which {
     /// Organisation that owns the budget.
@@ -33,7 +33,7 @@ struct Which {
     budget: String,
 }
 
-/// `budget set`.
+/// Arguments for `budget set`.
 #[derive(Debug, Args)]
 pub struct Set {
     #[command(flatten)]
@@ -55,7 +55,7 @@ pub struct Set {
     asked: Asked,
 }
 
-/// `budget list`.
+/// Arguments for `budget list`.
 #[derive(Debug, Args)]
 pub struct List {
     /// List only the budgets of this organisation.
@@ -67,7 +67,7 @@ pub struct List {
     asked: Asked,
 }
 
-/// `budget delete`.
+/// Arguments for `budget delete`.
 #[derive(Debug, Args)]
 pub struct Delete {
     #[command(flatten)]
@@ -86,7 +86,7 @@ fn parse_percent(text: &str) -> Result<u32, String> {
 }
 
 impl Which {
-    /// Those of its organisation.
+    /// Lists all budgets of this budget's organisation.
     async fn siblings(&self, admin: &Admin) -> Result<Vec<v1::Budget>, Failure> {
         let all = of(admin, &self.organisation, true).await?;
         Ok(all.into_iter().filter_map(|row| row.budget).collect())
@@ -140,7 +140,6 @@ async fn of(
     Ok(all)
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Set(args) => {
@@ -184,7 +183,7 @@ pub async fn run(command: Command) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// Whether there are labels, and no tenant has them all.
+/// Returns whether `labels` is non-empty and no tenant has all of them.
 fn fits_nobody(labels: &words::Labels, organisation: &v1::Organisation) -> bool {
     let has_all = |tenant: &v1::OrganisationTenant| {
         labels.iter().all(|(key, value)| {

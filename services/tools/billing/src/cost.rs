@@ -1,4 +1,4 @@
-//! `meridian cost`: what a month costs, split up.
+//! Implements `meridian cost`, which breaks down the cost of a month.
 
 use meridian_rating::Month;
 use meridian_sdk::v1;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::asking::{Asked, Name, about};
 use super::words;
 
-/// `meridian cost`.
+/// Arguments for `meridian cost`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Group by organisation, tenant, stream, region, principal, meter, day, or a label key such as team or project.
@@ -30,7 +30,6 @@ pub struct Args {
     asked: Asked,
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let by = if ["org", "organization"].contains(&args.by.as_str()) { "organisation" } else { &args.by };
     let request = v1::GetCostRequest {

@@ -1,7 +1,7 @@
-//! Who uses what, what it costs, and how much anybody may use: organisations, quotas, budgets, rate cards, usage, invoices.
+//! Billing commands: organisations, quotas, budgets, rate cards, usage and invoices.
 //!
-//! Flows in: what nodes answer, and the stream system/usage. Flows out: tables, JSON and files. Must never let others' text move a terminal's
-//! cursor, or reckon with an amount other than as the invoice does.
+//! Text from other users is escaped before it is printed, so that it cannot control the terminal. Amounts are always
+//! computed the same way as on the invoice.
 
 mod asking;
 pub mod budget;

@@ -1,4 +1,4 @@
-//! `meridian billing`: metering as a whole.
+//! Implements `meridian billing`, which starts, inspects and reconciles usage metering.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::asking::{Asked, Sure, failure};
 use super::words;
 
-/// What to do with metering.
+/// Subcommands of `meridian billing`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Enable usage metering permanently. Creating the first organisation also enables metering. Safe to repeat.
@@ -27,7 +27,7 @@ pub enum Command {
     Reconcile(Reconcile),
 }
 
-/// `billing start`.
+/// Arguments for `billing start`.
 #[derive(Debug, Args)]
 pub struct Start {
     /// Length of a metering window. Must be a whole number of seconds that divides evenly into one hour. Cannot be
@@ -40,7 +40,7 @@ pub struct Start {
     asked: Asked,
 }
 
-/// `billing status`.
+/// Arguments for `billing status`.
 #[derive(Debug, Args)]
 pub struct Status {
     /// Print JSON.
@@ -50,7 +50,7 @@ pub struct Status {
     asked: Asked,
 }
 
-/// `billing reconcile`.
+/// Arguments for `billing reconcile`.
 #[derive(Debug, Args)]
 pub struct Reconcile {
     /// Month in UTC: YYYY-MM, `this` or `last`. Default: the current month.
@@ -63,7 +63,7 @@ pub struct Reconcile {
     asked: Asked,
 }
 
-/// The node would take no length for its own.
+/// Parses a window of at least one second. The node would treat zero as its default length.
 fn parse_window(text: &str) -> Result<Duration, String> {
     let window = human::parse_time(text)?;
     if window < Duration::from_secs(1) {
@@ -73,7 +73,6 @@ fn parse_window(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Start(args) => start(&args).await,
@@ -120,7 +119,7 @@ fn begun(metering: &v1::Metering) -> String {
     format!("usage metering is enabled from {}, in windows of {window}", moment::text(metering.since_ms))
 }
 
-/// 0 is no time.
+/// Formats a timestamp. Returns an empty string for 0, which means unset.
 fn time(ms: u64) -> String {
     if ms == 0 { String::new() } else { moment::text(ms) }
 }

@@ -1,4 +1,4 @@
-//! `meridian organisation`: who gets a bill, and for which tenants.
+//! Implements `meridian organisation`. An organisation is billed for the usage of its tenants.
 
 use clap::{Args, Subcommand};
 use meridian_sdk::{Admin, Reason, v1};
@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use super::asking::{Asked, IfThere, Name, Sure, about, failure};
 use super::words::{self, not_among};
 
-/// So often an update is made anew where others change the organisation meanwhile.
+/// Maximum number of attempts at an update that conflicts with concurrent changes.
 const TRIES: usize = 5;
 
-/// What to do with organisations.
+/// Subcommands of `meridian organisation`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create an organisation. Creating the first organisation enables metering permanently. Safe to repeat.
@@ -30,7 +30,7 @@ pub enum Command {
     Delete(Delete),
 }
 
-/// What an organisation is given.
+/// Options that add or set fields of an organisation.
 #[derive(Debug, Args)]
 struct Given {
     /// Name to print on invoices. Default: the organisation's name.
@@ -54,7 +54,7 @@ struct Given {
     rate_card: Option<String>,
 }
 
-/// What is taken from it.
+/// Options that remove items from an organisation.
 #[derive(Debug, Args)]
 struct Taken {
     /// Remove a tenant. From today onwards, the tenant's usage is not billed to this organisation.
@@ -74,7 +74,7 @@ struct Taken {
     no_rate_card: bool,
 }
 
-/// `organisation create`.
+/// Arguments for `organisation create`.
 #[derive(Debug, Args)]
 pub struct Create {
     /// Name of the organisation. Cannot be changed later.
@@ -85,7 +85,7 @@ pub struct Create {
     asked: Asked,
 }
 
-/// `organisation update`.
+/// Arguments for `organisation update`.
 #[derive(Debug, Args)]
 pub struct Update {
     /// Name of the organisation.
@@ -98,7 +98,7 @@ pub struct Update {
     asked: Asked,
 }
 
-/// `organisation list`.
+/// Arguments for `organisation list`.
 #[derive(Debug, Args)]
 pub struct List {
     /// Print JSON, one object per line.
@@ -108,7 +108,7 @@ pub struct List {
     asked: Asked,
 }
 
-/// `organisation describe`.
+/// Arguments for `organisation describe`.
 #[derive(Debug, Args)]
 pub struct Describe {
     /// Name of the organisation.
@@ -120,7 +120,7 @@ pub struct Describe {
     asked: Asked,
 }
 
-/// `organisation delete`.
+/// Arguments for `organisation delete`.
 #[derive(Debug, Args)]
 pub struct Delete {
     /// Name of the organisation.
@@ -184,7 +184,7 @@ impl Given {
 }
 
 impl Taken {
-    /// What it does not have may be misspelt: an owner would stay one unnoticed.
+    /// Fails if an item to remove does not exist. Otherwise a misspelt name could silently leave an owner in place.
     fn check(&self, of: &v1::Organisation) -> Result<(), Failure> {
         let mut of = of.clone();
         if let Some(owner) = self.remove_owner.iter().find(|owner| !of.owners.contains(owner)) {
@@ -218,7 +218,6 @@ impl Taken {
     }
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => create(&args).await?,

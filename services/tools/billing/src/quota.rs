@@ -1,4 +1,4 @@
-//! `meridian quota`: how much a tenant or a principal may use.
+//! Implements `meridian quota`, which limits the usage of a tenant or a principal.
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 
 use super::asking::{Asked, IfThere, Name, about, failure, missing};
 
-/// What to do with quotas.
+/// Subcommands of `meridian quota`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Set limits for a tenant or a principal. Limits that you omit are unchanged. The value `none` removes a limit;
@@ -23,7 +23,7 @@ pub enum Command {
     Delete(Delete),
 }
 
-/// Whose quota is meant.
+/// The tenant or principal that a quota applies to.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct Whose {
@@ -35,11 +35,11 @@ struct Whose {
     principal: Option<String>,
 }
 
-/// A limit as it is written; none: there is to be none.
+/// A limit from the command line. `None` removes the limit.
 #[derive(Clone, Copy, Debug)]
 struct Limit(Option<u64>);
 
-/// The limits that are named.
+/// The limits to change. At least one is required.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 struct Limits {
@@ -70,7 +70,7 @@ struct Limits {
     mirrored: Option<Limit>,
 }
 
-/// `quota set`.
+/// Arguments for `quota set`.
 #[derive(Debug, Args)]
 pub struct Set {
     #[command(flatten)]
@@ -81,7 +81,7 @@ pub struct Set {
     asked: Asked,
 }
 
-/// `quota list`.
+/// Arguments for `quota list`.
 #[derive(Debug, Args)]
 pub struct List {
     /// List only the quota of this tenant.
@@ -100,7 +100,7 @@ pub struct List {
     asked: Asked,
 }
 
-/// `quota delete`.
+/// Arguments for `quota delete`.
 #[derive(Debug, Args)]
 pub struct Delete {
     #[command(flatten)]
@@ -133,17 +133,17 @@ fn parse_number(text: &str) -> Result<Limit, String> {
         .map_err(|_| format!("invalid limit {text:?}: expected a whole number, such as 100, or none"))
 }
 
-/// A limit that a quota may have.
+/// One limit of a quota, with its names and display format.
 pub struct Field {
-    /// In the gRPC interface, and in Terraform.
+    /// Field name in the gRPC API and in Terraform.
     pub name: &'static str,
-    /// None: it is not limited.
+    /// `None` if unlimited.
     pub value: Option<u64>,
     option: &'static str,
     shown: fn(u64) -> String,
 }
 
-/// All of them.
+/// Returns every limit of `quota`, whether set or not.
 pub fn fields(quota: &v1::Quota) -> [Field; 8] {
     let field = |name, value, option, shown: fn(u64) -> String| Field { name, value, option, shown };
     let rate = |bytes| format!("{}/s", human::bytes(bytes));
@@ -161,7 +161,7 @@ pub fn fields(quota: &v1::Quota) -> [Field; 8] {
     ]
 }
 
-/// `tenant:shop`, or the principal.
+/// Returns the quota's subject, such as `tenant:shop` or a principal.
 pub fn holder(quota: &v1::Quota) -> String {
     if quota.tenant.is_empty() { quota.principal.clone() } else { format!("tenant:{}", quota.tenant) }
 }
@@ -191,7 +191,6 @@ impl Limits {
     }
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Set(args) => set(&args).await?,
@@ -218,7 +217,7 @@ pub async fn run(command: Command) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// The quota of whom this one names; all, if it names nobody.
+/// Fetches the quota of the tenant or principal in `subject`, or all quotas if it names neither.
 async fn of(admin: &Admin, whose: &v1::Quota) -> Result<v1::ListQuotasResponse, Failure> {
     let request = v1::ListQuotasRequest {
         tenant: whose.tenant.clone(),

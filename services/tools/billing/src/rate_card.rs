@@ -1,4 +1,4 @@
-//! `meridian rate-card`: prices, from files.
+//! Implements `meridian rate-card`, which manages price lists defined in TOML files.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 
 use super::asking::{Asked, IfThere, Name, Sure, failure};
 
-/// Far more than a card may have, in any encoding: what is beyond is some other file, and is not read.
+/// Read limit for a rate card file, far above the size of a valid card in any encoding.
 const FILE_BYTES: u64 = 1 << 20;
 
-/// What to do with rate cards.
+/// Subcommands of `meridian rate-card`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Validate rate card files. Does not need a cluster. Exits with code 2 if a file is invalid.
@@ -34,7 +34,7 @@ pub enum Command {
     Delete(Delete),
 }
 
-/// `rate-card check`.
+/// Arguments for `rate-card check`.
 #[derive(Debug, Args)]
 pub struct Check {
     /// Rate card files in TOML, or - for standard input.
@@ -42,7 +42,7 @@ pub struct Check {
     files: Vec<PathBuf>,
 }
 
-/// `rate-card apply`.
+/// Arguments for `rate-card apply`.
 #[derive(Debug, Args)]
 pub struct Apply {
     /// Name of the rate card.
@@ -56,7 +56,7 @@ pub struct Apply {
     asked: Asked,
 }
 
-/// `rate-card list`.
+/// Arguments for `rate-card list`.
 #[derive(Debug, Args)]
 pub struct List {
     /// Print JSON, one object per line.
@@ -66,7 +66,7 @@ pub struct List {
     asked: Asked,
 }
 
-/// `rate-card show`.
+/// Arguments for `rate-card show`.
 #[derive(Debug, Args)]
 pub struct Show {
     /// Name of the rate card.
@@ -81,7 +81,7 @@ pub struct Show {
     asked: Asked,
 }
 
-/// `rate-card delete`.
+/// Arguments for `rate-card delete`.
 #[derive(Debug, Args)]
 pub struct Delete {
     /// Name of the rate card.
@@ -94,7 +94,6 @@ pub struct Delete {
     asked: Asked,
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Check(Check { files }) => return check(&files),
@@ -125,7 +124,7 @@ pub async fn run(command: Command) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// A file's text, and the card that it is.
+/// Reads a rate card file and returns its text and the parsed card.
 fn read(file: &Path) -> Result<(String, Card), Failure> {
     let text = if file == Path::new("-") { text_of(io::stdin()) } else { File::open(file).and_then(text_of) };
     let refused = |why: String| Failure::input(human::plain_lines(&format!("{}: {why}", file.display())));

@@ -1,4 +1,4 @@
-//! `meridian sink`: carries sealed usage and invoices to the systems that a file names.
+//! Implements `meridian sink`, which exports sealed usage and invoices to the systems configured in a file.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use meridian_terminal::{moment, output, table};
 use meridian_types::TenantName;
 use serde_json::json;
 
-/// What is done with sinks.
+/// Subcommands of `meridian sink`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Export sealed usage, adjustments, invoices and credit notes to the configured sinks. Runs until interrupted.
@@ -42,7 +42,7 @@ pub enum Command {
     },
 }
 
-/// Which sinks, of which cluster.
+/// Options that select the sink configuration and the cluster.
 #[derive(Debug, clap::Args)]
 pub struct Sinks {
     /// Sink configuration file in TOML.
@@ -62,7 +62,6 @@ impl Sinks {
     }
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Run { once, sinks } => Box::pin(carry(&sinks, once)).await,
@@ -77,7 +76,7 @@ async fn carry(sinks: &Sinks, once: bool) -> Outcome {
     let pace = Pace { once: once.then_some(sinks.timeout), ..Pace::default() };
     let failed = tokio::select! {
         failed = Box::pin(meridian_sinks::run(&config, &client, pace, &tell)) => failed.map_err(to_failure)?,
-        // What runs until it is told to end has not failed then.
+        // Without `--once`, a signal is the normal way to stop and is not a failure.
         exit = signals.wait() => return Ok(if once { exit } else { Exit::Ok }),
     };
     let mut exit = show(&meridian_sinks::status(&config, None).map_err(to_failure)?, false)?;
@@ -121,7 +120,7 @@ async fn check(sinks: &Sinks) -> Outcome {
 
 async fn status(sinks: &Sinks, json: bool) -> Outcome {
     let config = Config::read(&sinks.config).map_err(to_failure)?;
-    // The files say most of it, also while the cluster is away.
+    // Most of the status comes from local files, so it is available even if the cluster is down.
     let held = async { sinks.client()?.held().await.map_err(to_failure) }.await;
     let held = held.inspect_err(|failure| {
         eprintln!("meridian: cannot determine the lag of the sinks: {}", failure.message)

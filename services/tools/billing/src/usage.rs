@@ -1,4 +1,4 @@
-//! `meridian usage`: what was used in a month.
+//! Implements `meridian usage`, which reports the usage of a month.
 
 use meridian_ledger::Books;
 use meridian_rating::{Meter, Month};
@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use super::asking::{Asked, Name, failure};
 use super::words;
 
-/// `meridian usage`.
+/// Arguments for `meridian usage`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -92,7 +92,7 @@ impl Query {
         }
     }
 
-    /// Prints the usage in books that were computed here. `present` is the default month.
+    /// Prints the usage in a locally computed ledger. `current_month` is the default month.
     pub fn print_from(&self, books: &Books, present: Month) -> Outcome {
         let (mut request, month) = (self.request(), self.month.unwrap_or(present));
         let read = |request: &v1::GetUsageRequest| {
@@ -120,13 +120,12 @@ impl Query {
     }
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let request = args.query.request();
     let admin = args.asked.admin()?;
     let usage = admin.usage(request.clone()).await.map_err(failure)?;
     if usage.rows.is_empty() {
-        // What is gone may have had usage, so a name that is not there is no error.
+        // A deleted organisation or tenant may have had usage, so an unknown name is only a warning.
         for name in [Name::Organisation(&request.organisation), Name::Tenant(&request.tenant)] {
             name.note_if_missing(&admin).await;
         }

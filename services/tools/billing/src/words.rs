@@ -1,4 +1,4 @@
-//! Months, labels and quantities, as people write and read them. Pure, but for what month it is.
+//! Parses and formats months, labels and quantities. The only external input is the current month.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +7,15 @@ use meridian_terminal::exit::Failure;
 use meridian_terminal::near;
 use meridian_types::{Clock as _, SystemClock};
 
-/// What things are labelled with.
+/// Label values by key.
 pub type Labels = BTreeMap<String, String>;
 
-/// By this machine's clock, in UTC.
+/// Returns the current month in UTC, according to the local clock.
 pub fn this_month() -> Month {
     Month::of(SystemClock.now())
 }
 
-/// Reads `2026-03`, `this` or `last`.
+/// Parses a month such as `2026-03`, `this` or `last`.
 pub fn parse_month(text: &str) -> Result<Month, String> {
     month_from(text, this_month())
 }
@@ -28,12 +28,12 @@ fn month_from(text: &str, this: Month) -> Result<Month, String> {
     }
 }
 
-/// As a request names it: none is the present one, by the node's clock.
+/// Formats a month for a request. `None` becomes an empty string, which selects the current month by the node's clock.
 pub fn month_asked(month: Option<Month>) -> String {
     month.map(|month| month.to_string()).unwrap_or_default()
 }
 
-/// What a meter has counted, for people. What this release does not know stays as it was said.
+/// Formats a metered quantity with its unit. The value is returned unchanged if this release does not know the meter.
 pub fn quantity(meter: &str, counted: &str) -> String {
     let (sign, digits) = counted.strip_prefix('-').map_or(("", counted), |digits| ("-", digits));
     match (meter.parse::<Meter>(), digits.parse()) {
@@ -42,12 +42,12 @@ pub fn quantity(meter: &str, counted: &str) -> String {
     }
 }
 
-/// `project=web, team=a`
+/// Formats labels as `project=web, team=a`.
 pub fn labels(labels: &Labels) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(", ")
 }
 
-/// That something cannot be taken away, as it is not among those that there are: it may be misspelt.
+/// Builds the error for removing an item that does not exist, with suggestions from `names`.
 pub fn not_among<'a>(what: &str, name: &str, names: impl IntoIterator<Item = &'a String>) -> Failure {
     let like = near::among(name, names.into_iter().map(String::as_str));
     Failure::input(meridian_terminal::human::plain(&format!(

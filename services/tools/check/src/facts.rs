@@ -1,4 +1,4 @@
-//! What was learnt of a cluster. What is not known is absent.
+//! The data collected from a cluster for `meridian check`. Anything that could not be collected is absent.
 
 use meridian_connect::names::Names;
 use meridian_node::config::NodeConfig;
@@ -7,19 +7,18 @@ use meridian_sdk::v1::{
     WorldRegion,
 };
 
-/// See the module.
+/// Everything collected about a cluster's regions and nodes.
 pub struct Facts {
-    /// All regions, as one node knows them.
+    /// Overview of all regions, as reported by one node.
     pub world: GetWorldResponse,
-    /// Those that answer, as they know themselves.
+    /// The reachable regions, each as reported by one of its own nodes.
     pub regions: Vec<RegionFacts>,
-    /// All nodes.
     pub nodes: Vec<NodeFacts>,
-    /// What they are called.
+    /// Display names of the nodes.
     pub names: Names,
 }
 
-/// What one of a region's nodes says of it.
+/// A region's topology and shards, as reported by one of its nodes.
 pub struct RegionFacts {
     /// The region's name.
     pub name: String,
@@ -29,26 +28,26 @@ pub struct RegionFacts {
     pub shards: ListShardsResponse,
 }
 
-/// A node, and what it says of itself.
+/// A node and its diagnostic report.
 pub struct NodeFacts {
-    /// As its region has it.
+    /// The node's entry in its region's topology.
     pub row: Node,
     /// The node's diagnostics, or the reason that they are missing.
     pub told: Result<Told, Silence>,
 }
 
-/// Why a node says nothing of itself.
+/// The reason why a node provided no report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Silence {
-    /// Its region does not hear it.
+    /// The node sends no heartbeats to its region.
     Dead,
-    /// It was admitted, and has not come yet.
+    /// The node was added to the cluster but has not joined yet.
     NotJoined,
-    /// Nothing is heard of its region.
+    /// The node's whole region is unreachable.
     OfRegion,
-    /// It is of version 0.1.0.
+    /// The node runs version 0.1.0, which has no diagnostics.
     Older,
-    /// It was asked in vain.
+    /// The request failed with this error message.
     Because(String),
 }
 
@@ -64,27 +63,28 @@ impl std::fmt::Display for Silence {
     }
 }
 
-/// What a node says.
+/// The diagnostics that a node reported about itself.
 pub struct Told {
     /// The node's response to `GetNode`.
     pub answer: GetNodeResponse,
-    /// None: this version of the command does not know all of them.
+    /// `None` if this version of the CLI does not recognise all of the node's settings.
     pub settings: Option<NodeConfig>,
     /// The offset of the node's clock, if it was measured.
     pub clock: Option<ClockReading>,
 }
 
-/// How far a node's clock is ahead of this machine's.
+/// The offset of a node's clock from the local clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockReading {
     /// The clock offset in milliseconds; negative if the node's clock is behind.
     pub ahead_ms: i64,
-    /// It may be so much more or less.
+    /// Maximum error of `ahead_ms` in either direction.
     pub unsure_ms: u64,
 }
 
 impl ClockReading {
-    /// From when a question left and its answer came by one clock, and when they came and left by the other's (as NTP has it, RFC 5905).
+    /// Computes the offset as NTP does (RFC 5905). `sent_ms` and `returned_ms` are local times; `received_ms` and
+    /// `replied_ms` are the node's times.
     pub fn new(left: u64, came: u64, answered: u64, back: u64) -> Self {
         let [left, came, answered, back] = [left, came, answered, back].map(u64::cast_signed);
         let on_the_way = (back - left) - (answered - came);
@@ -96,39 +96,38 @@ impl ClockReading {
 }
 
 impl NodeFacts {
-    /// What it says, if it does.
+    /// Returns the node's report, if it provided one.
     pub fn told(&self) -> Option<&Told> {
         self.told.as_ref().ok()
     }
 
-    /// What it says of its process and its machine.
+    /// Returns the reported state of the node's process and machine.
     pub fn condition(&self) -> Option<&NodeCondition> {
         self.told()?.answer.condition.as_ref()
     }
 
-    /// Its settings.
     pub fn settings(&self) -> Option<&NodeConfig> {
         self.told()?.settings.as_ref()
     }
 
-    /// Whether its region is to count on it.
+    /// Returns whether the node has joined and is not draining.
     pub fn is_in_use(&self) -> bool {
         self.row.joined != Some(false) && self.row.draining != Some(true)
     }
 }
 
 impl Facts {
-    /// The nodes of a region that it is to count on.
+    /// Returns the nodes of `region` that have joined and are not draining.
     pub fn in_use<'a>(&'a self, region: &'a str) -> impl Iterator<Item = &'a NodeFacts> {
         self.nodes.iter().filter(move |node| node.row.region == region && node.is_in_use())
     }
 
-    /// A region, as it knows itself.
+    /// Returns a region's own report, if it is reachable.
     pub fn region(&self, name: &str) -> Option<&RegionFacts> {
         self.regions.iter().find(|region| region.name == name)
     }
 
-    /// Whether a region says something.
+    /// Returns whether the overview lists the region as reachable.
     pub fn speaks(&self, name: &str) -> bool {
         let is_it = |region: &&WorldRegion| region.name == name;
         self.world.regions.iter().find(is_it).is_some_and(|region| region.unreachable.is_empty())
@@ -141,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_clock_is_read_over_a_line_and_a_slow_answer() {
-        // 40 ms there and 40 ms back, and half a second until the answer.
+        // The network takes 40 ms each way, and the node takes 500 ms to reply.
         let reading = ClockReading::new(1_000, 6_040, 6_540, 1_580);
         assert_eq!(reading, ClockReading { ahead_ms: 5_000, unsure_ms: 40 });
         let behind = ClockReading::new(10_000, 7_001, 7_001, 10_002);

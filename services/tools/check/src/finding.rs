@@ -1,8 +1,8 @@
-//! What a check found, and where.
+//! Types that describe the result of a check.
 
 use serde::Serialize;
 
-/// What is looked at.
+/// The checks that `meridian check` runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Check {
@@ -38,49 +38,49 @@ pub enum Check {
     Settings,
 }
 
-/// How bad it is.
+/// Severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// As it should be.
+    /// The check passed.
     Ok,
-    /// Somebody should know of it, and may accept it.
+    /// An operator should review the finding, but may accept it.
     Warning,
-    /// Production cannot rely on this.
+    /// The cluster is not fit for production.
     Problem,
 }
 
-/// See the module.
+/// The result of one check for the cluster, a region or a node.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Finding {
     pub check: Check,
     pub verdict: Verdict,
-    /// Null: it is of the whole cluster.
+    /// `None` if the finding applies to the whole cluster.
     pub region: Option<String>,
-    /// Null: it is of the whole region.
+    /// `None` if the finding is not specific to a node.
     pub node: Option<u32>,
-    /// In a sentence without a stop, with the limit where there is one.
+    /// One-sentence description without a full stop. Includes the limit if there is one.
     pub found: String,
-    /// The figure that was judged, and from where on it is no longer fine. Null: it is none.
+    /// The measured value and its warning threshold. The fields are `None` if the check is not numeric.
     #[serde(flatten)]
     pub figure: Figure,
-    /// What to do. Empty: nothing.
+    /// Recommended action. Empty if none is needed.
     pub advice: String,
-    /// Where the manual tells more.
+    /// Link to the relevant section of the manual.
     pub manual: Option<&'static str>,
 }
 
-/// A number and its limit, both in `unit`.
+/// A measured value and its limit, both in `unit`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Figure {
     pub value: Option<f64>,
     pub limit: Option<f64>,
-    /// seconds, bytes, bytes/second, or what is counted.
+    /// `seconds`, `bytes`, `bytes/second`, or the name of the counted item.
     pub unit: Option<&'static str>,
 }
 
 impl Finding {
-    /// Something of the whole cluster.
+    /// Creates a finding for the whole cluster.
     pub fn new(check: Check, verdict: Verdict, found: impl Into<String>) -> Self {
         Self {
             check,
@@ -94,25 +94,25 @@ impl Finding {
         }
     }
 
-    /// In a region.
+    /// Scopes the finding to a region.
     #[must_use]
     pub fn in_region(self, region: &str) -> Self {
         Self { region: Some(region.to_owned()), ..self }
     }
 
-    /// At a node of a region.
+    /// Scopes the finding to a node.
     #[must_use]
     pub fn at(self, region: &str, node: u32) -> Self {
         Self { node: Some(node), ..self.in_region(region) }
     }
 
-    /// With what was measured.
+    /// Attaches the measured value and its limit.
     #[must_use]
     pub fn measured(self, value: f64, limit: f64, unit: &'static str) -> Self {
         Self { figure: Figure { value: Some(value), limit: Some(limit), unit: Some(unit) }, ..self }
     }
 
-    /// What to do about it, if it is not as it should be, and where that is told in full.
+    /// Attaches advice and a manual link, unless the verdict is `Ok`.
     #[must_use]
     pub fn advise(self, advice: impl Into<String>, manual: &'static str) -> Self {
         if self.verdict == Verdict::Ok {
@@ -122,7 +122,7 @@ impl Finding {
     }
 }
 
-/// How bad a number is that should stay below both.
+/// Returns the verdict for a value that should stay below the `warning` and `problem` thresholds.
 pub fn above<T: PartialOrd>(value: T, warning: T, problem: T) -> Verdict {
     if value >= problem {
         Verdict::Problem

@@ -1,4 +1,5 @@
-//! Asks one node for all regions, each region for itself, and each node for itself, by way of that one.
+//! Collects the facts about a cluster. One node provides the overview; each region and each node then reports on
+//! itself. Node requests are routed through the first node.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,16 +16,17 @@ use meridian_types::{Clock as _, NodeId, SystemClock};
 
 use super::facts::{ClockReading, Facts, NodeFacts, RegionFacts, Silence, Told};
 
-/// A clock is read again so often, until it is known as near as this.
+/// Maximum number of extra clock readings taken to get the uncertainty within `CLOCK_TOLERANCE_MS`.
 const READINGS: usize = 2;
 const NEAR_MS: u64 = 100;
-/// From how much of the past it is told what is published at most.
+/// Length of the history from which the peak publish rate is taken.
 const PAST: Duration = Duration::from_secs(3600);
 
-/// Learns what can be learnt, with so many lines of each node's log. Who is silent is told as that.
+/// Collects the facts about a cluster, including `log_lines` lines of each node's log. Unreachable nodes are recorded
+/// as such.
 ///
 /// # Errors
-/// Nobody answers, or nobody who knows may say.
+/// Fails if no node responds or the caller lacks permission.
 pub async fn gather(target: &Target, timeout: Duration, log_lines: u32) -> Result<Facts, Failure> {
     let admin = target.any(timeout)?.admin();
     let topology = admin.topology().await?;
@@ -47,7 +49,7 @@ fn is_older(error: &SdkError) -> bool {
     matches!(error, SdkError::Foreign { code, .. } if code == "Unimplemented")
 }
 
-/// As far as a node of version 0.1.0 knows it.
+/// Builds a partial overview from the topology, for nodes of version 0.1.0.
 fn world_of(topology: GetTopologyResponse) -> GetWorldResponse {
     let GetTopologyResponse { cluster_uuid, regions, nodes, node, region, .. } = topology;
     let regions = regions.into_iter().map(|row| {
@@ -64,7 +66,7 @@ fn world_of(topology: GetTopologyResponse) -> GetWorldResponse {
     GetWorldResponse { cluster_uuid, regions: regions.collect(), node, region, ..GetWorldResponse::default() }
 }
 
-/// None: it does not answer; its nodes are found silent, too.
+/// Returns `None` if the region does not respond. Its nodes are then reported as unreachable too.
 async fn ask_region(region: &Region) -> Option<RegionFacts> {
     let (topology, shards) = try_join(region.admin.topology(), region.admin.list_shards()).await.ok()?;
     Some(RegionFacts { name: region.name.clone(), topology, shards })
@@ -94,7 +96,7 @@ async fn ask(admin: &Admin, request: GetNodeRequest) -> Result<Told, Silence> {
         true => Silence::Older,
         false => Silence::Because(error.to_string()),
     })?;
-    // The first question may have had to wait for a connection.
+    // The first request may have waited for a connection, which inflates the uncertainty.
     for _ in 0..READINGS {
         if clock.is_none_or(|clock| clock.unsure_ms <= NEAR_MS) {
             break;
@@ -109,7 +111,7 @@ async fn ask(admin: &Admin, request: GetNodeRequest) -> Result<Told, Silence> {
     })
 }
 
-/// What a node says, and how far its clock was ahead of this one.
+/// Fetches a node's diagnostics and measures its clock offset.
 async fn examine(
     admin: &Admin,
     request: GetNodeRequest,

@@ -1,7 +1,7 @@
-//! `meridian check`: whether production can rely on a cluster.
+//! Implements `meridian check`, which assesses whether a cluster is ready for production.
 //!
-//! Flows in: what each node and region says of itself. Flows out: findings, each with what to do, and an exit code. `judge` alone decides,
-//! from what `gather` has learnt.
+//! `gather` collects the status of every node and region, and `rules` turns it into findings with advice. The worst
+//! finding determines the exit code.
 
 mod facts;
 mod finding;
@@ -22,7 +22,7 @@ use self::finding::{Check, Finding, Verdict};
 pub use self::facts::{Facts, NodeFacts};
 pub use self::gather::gather;
 
-/// `meridian check`.
+/// Arguments for `meridian check`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Skip these checks. Repeat the flag or separate names with commas.
@@ -41,31 +41,30 @@ pub struct Args {
     target: Target,
 }
 
-/// What the checks came to, the worst first.
+/// The findings of all checks, worst first.
 #[derive(Debug, Serialize)]
 pub struct Report {
-    /// That of the worst finding.
+    /// Verdict of the worst finding.
     verdict: Verdict,
     findings: Vec<Finding>,
 }
 
 impl Report {
-    /// Judges a cluster.
+    /// Runs all checks except those in `skip`.
     pub fn new(facts: &Facts, skip: &[Check]) -> Self {
         let mut findings = judge::judge(facts, skip);
-        // Those of one verdict stay in the order of the checks.
+        // The sort is stable, so findings with the same verdict stay in check order.
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
         let verdict = findings.first().map_or(Verdict::Ok, |worst| worst.verdict);
         Self { verdict, findings }
     }
 
-    /// For people; `all`: with what is fine, too.
+    /// Formats the report as text. With `all`, passed checks are included.
     pub fn text(&self, names: &Names, all: bool) -> String {
         page::page(&self.findings, names, all)
     }
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let facts = gather(&args.target, args.timeout, 0).await?;
     let report = Report::new(&facts, &args.skip);

@@ -1,4 +1,4 @@
-//! Findings for people: what needs somebody, with what to do, and in one line what is fine.
+//! Formats findings as text: warnings and problems with advice, then one line that lists the passed checks.
 
 use clap::ValueEnum as _;
 use meridian_connect::names::Names;
@@ -7,15 +7,15 @@ use meridian_terminal::human;
 
 use super::finding::{Check, Finding, Verdict};
 
-/// As wide as the longest word in front.
+/// Width of the verdict column, which fits the longest label.
 const MARGIN: usize = 9;
 
-/// The page; `all`: what is fine has lines of its own, too.
+/// Formats the findings. With `all`, each passed finding gets its own line too.
 pub fn page(findings: &[Finding], names: &Names, all: bool) -> String {
     let mut page = String::new();
     let shown: Vec<&Finding> =
         findings.iter().filter(|finding| all || finding.verdict != Verdict::Ok).collect();
-    // What is to be done at several nodes is said once.
+    // Print advice that applies to several nodes only once.
     for same in shown.chunk_by(|one, next| (one.verdict, &one.advice) == (next.verdict, &next.advice)) {
         same.iter().for_each(|finding| page += &told(finding, names));
         if let Some(Finding { advice, manual, .. }) = same.first().filter(|first| !first.advice.is_empty()) {
@@ -44,7 +44,7 @@ fn told(finding: &Finding, names: &Names) -> String {
     format!("{}{place}{}\n", tone.paint(format_args!("{word:<MARGIN$}")), finding.found)
 }
 
-/// What was looked at and needs nobody.
+/// Returns the names of the checks that ran without a warning or problem.
 fn fine(findings: &[Finding]) -> Vec<String> {
     let of = |check: Check| findings.iter().filter(move |finding| finding.check == check);
     let is_fine = |check: &Check| {
@@ -53,7 +53,7 @@ fn fine(findings: &[Finding]) -> Vec<String> {
     Check::value_variants().iter().copied().filter(is_fine).map(name).collect()
 }
 
-/// As `--skip` takes it.
+/// Returns the name of a check as `--skip` accepts it.
 fn name(check: Check) -> String {
     check.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }

@@ -10,10 +10,10 @@ use meridian_sdk::settings::contexts::{Contexts, load_from, parse, path};
 use meridian_terminal::exit::Failure;
 use meridian_terminal::private_file;
 
-/// Through so many links a path may lead.
+/// Maximum number of symbolic links to follow.
 const LINKS: usize = 40;
 
-/// The file that a path means: people keep theirs elsewhere, and link to it. It need not be there yet.
+/// Follows symbolic links, because users may store the file elsewhere and link to it. The target need not exist yet.
 fn behind_links(path: &Path) -> PathBuf {
     let mut path = path.to_owned();
     for _ in 0..LINKS {
@@ -32,7 +32,7 @@ pub fn change<T>(
         .ok_or_else(|| Failure::input("cannot locate the contexts file: set HOME or XDG_CONFIG_HOME"))?;
     private_file::make_folder(&path)?;
     let failed = |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
-    // Held until the end of this function.
+    // The lock is held until this function returns.
     let lock = File::open(path.parent().unwrap_or(Path::new("."))).map_err(|error| failed(&error))?;
     lock.lock().map_err(|error| failed(&error))?;
     let (before, text) = load_from(&path)?;
@@ -40,7 +40,7 @@ pub fn change<T>(
     let answer = change(&mut contexts)?;
     if contexts != before {
         let edited = edit::edit(&text, &before, &contexts).map_err(|error| failed(&error))?;
-        // What is written is what was meant, however the file was written before.
+        // Keep the edited text only if it parses to the intended contexts. Otherwise rewrite the whole file.
         let text = match parse(&edited) {
             Ok(said) if said == contexts => edited,
             _ => toml::to_string_pretty(&contexts).map_err(|error| failed(&error))?,
@@ -74,7 +74,7 @@ mod tests {
         std::os::unix::fs::symlink("../../dotfiles/m.toml", &own).unwrap();
         let home = home.path().to_str().unwrap().to_owned();
         let variable = |variable: &str| (variable == "HOME").then(|| home.clone());
-        // Also while nothing is behind it.
+        // The link's target does not exist in the first iteration.
         for context in ["prod", "lab"] {
             change(&variable, |contexts| contexts.add(name(context), at("a:1"), false)).unwrap();
             assert!(own.is_symlink() && kept.is_file());

@@ -1,5 +1,5 @@
-//! What nodes are called. The cluster knows them by numbers; people know them by the names in `cluster.json`, by those of the
-//! machines that they run on, or else by region and number, as `us-1`.
+//! Maps node IDs to display names. A name comes from `cluster.json`, from the node's host name, or from its region and
+//! ID, such as `us-1`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -12,12 +12,10 @@ use meridian_terminal::exit::Failure;
 use meridian_terminal::near;
 use meridian_types::NodeId;
 
-/// A node as people name it.
+/// A node given on the command line by ID or by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeArg {
-    /// By its number.
     Id(NodeId),
-    /// By its name.
     Name(String),
 }
 
@@ -29,12 +27,12 @@ impl FromStr for NodeArg {
     }
 }
 
-/// The names of a cluster's nodes, by number. Some have none.
+/// Display names by node ID. Some nodes have no name.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Names(BTreeMap<u32, Option<String>>);
 
 impl Names {
-    /// The file's names go before those of machines.
+    /// Names in the cluster file take precedence over host names.
     pub fn new(file: Option<&ClusterFile>, nodes: &[v1::Node]) -> Self {
         let mut names: BTreeMap<u32, Option<String>> =
             nodes.iter().map(|node| (node.id, machine(node, nodes))).collect();
@@ -51,17 +49,17 @@ impl Names {
         Self(names)
     }
 
-    /// A node's name.
+    /// Returns the node's name, if it has one.
     pub fn get(&self, node: u32) -> Option<&str> {
         self.0.get(&node)?.as_deref()
     }
 
-    /// `us-1 (3)`, or `3` where it has no name.
+    /// Formats a node as `us-1 (3)`, or as `3` if it has no name.
     pub fn both(&self, node: u32) -> String {
         self.get(node).map_or_else(|| node.to_string(), |name| format!("{name} ({node})"))
     }
 
-    /// Several in a row.
+    /// Formats several nodes as a comma-separated list.
     pub fn list(&self, nodes: &[u32]) -> String {
         if nodes.is_empty() {
             return "none".to_owned();
@@ -69,12 +67,12 @@ impl Names {
         nodes.iter().map(|node| self.both(*node)).collect::<Vec<_>>().join(", ")
     }
 
-    /// All of them.
+    /// Formats all nodes as a comma-separated list.
     pub fn all(&self) -> String {
         self.list(&self.0.keys().copied().collect::<Vec<_>>())
     }
 
-    /// The node that is meant.
+    /// Resolves a command-line argument to a node ID.
     pub fn id(&self, node: &NodeArg) -> Result<NodeId, Failure> {
         let name = match node {
             NodeArg::Id(id) => return Ok(*id),
@@ -98,7 +96,7 @@ impl Names {
     }
 }
 
-/// The name of the machine that a node runs on, as short as it is without a second one of that name.
+/// Returns the node's short or else full host name, if no other node has the same one.
 fn machine(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
     let full = host(&node.endpoint)?;
     let short = full.split('.').next().unwrap_or(full);
@@ -112,23 +110,24 @@ fn machine(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
     } else {
         return None;
     };
-    // Numbers are ids.
+    // A numeric name would be mistaken for an ID.
     name.parse::<u32>().is_err().then(|| name.to_owned())
 }
 
-/// The host of an endpoint, if it has a name.
+/// Returns the endpoint's host, unless it is an IP address or `localhost`.
 fn host(endpoint: &str) -> Option<&str> {
     let host = host_or_address(endpoint);
     (host.parse::<IpAddr>().is_err() && !["localhost", ""].contains(&host)).then_some(host)
 }
 
-/// Whether it is of a world on one machine: `dev` calls its nodes otherwise, and only its `cluster.json` knows how.
+/// Returns whether the endpoint is a loopback address. Such nodes belong to `meridian dev`, and only its `cluster.json`
+/// has their names.
 pub fn is_local(endpoint: &str) -> bool {
     let host = host_or_address(endpoint);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// The host of an endpoint, by whatever it is named.
+/// Returns the endpoint's host name or IP address.
 pub fn host_or_address(endpoint: &str) -> &str {
     let rest = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
     let host = rest.rsplit_once(':').map_or(rest, |(host, _)| host);

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use meridian_sdk::{ContextName, CredentialFiles, Settings};
 use meridian_types::TenantName;
 
-/// What `--help` lists the options under that say whom a command talks to.
+/// The `--help` heading of the connection options.
 pub const WHOM: &str = "Connection options";
 
-/// What a command line says.
+/// The connection options on the command line.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Options {
     /// Path to the cluster.json written by `meridian dev`. Default: the value of MERIDIAN_CLUSTER.

@@ -1,4 +1,4 @@
-//! The region, or all of them, that a command talks to, as clients.
+//! Creates the clients with which a command connects to one region or to all regions.
 
 use std::path::{Path, PathBuf};
 use std::sync::Once;
@@ -15,23 +15,23 @@ use meridian_types::{NodeId, TenantName};
 use crate::names::{Names, NodeArg};
 use crate::options::{CredentialArgs, Options, WHOM};
 
-/// How often it is looked whether nodes are silent, and after how many such looks in a row that is told.
+/// Interval between checks for unresponsive nodes. A notice is printed after `STALL_POLLS` consecutive failed checks.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 const SILENT_LOOKS: u32 = 4;
 
-/// Says that an API key may go where others can read it.
+/// Environment variable that suppresses the warning about sending an API key without TLS.
 const PLAIN_KEY: &str = "MERIDIAN_ALLOW_PLAIN_KEY";
-/// Whether that was said.
+/// Ensures that the unencrypted key warning is printed at most once.
 static WARNED: Once = Once::new();
 
-/// Where the nodes are.
+/// Connection options that select a cluster, and optionally a region and a tenant.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Target {
     #[command(flatten)]
     options: Options,
 }
 
-/// Where the nodes are, for what any of them can do.
+/// Connection options for commands that any node of the cluster can serve.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Anywhere {
     /// Path to the cluster.json written by `meridian dev`. Default: the value of MERIDIAN_CLUSTER.
@@ -50,7 +50,7 @@ pub struct Anywhere {
 }
 
 impl Anywhere {
-    /// A client of the nodes that were named; where none were, of those behind these endpoints.
+    /// Returns a client for the specified nodes, or for the `fallback` endpoints if none were specified.
     pub fn client(&self, or: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
         let mut target = self.target();
         if target.settings()?.whom == Whom::Nobody {
@@ -59,21 +59,21 @@ impl Anywhere {
         target.any(retry_for)
     }
 
-    /// A client of the nodes that were named, for a tenant's streams.
+    /// Returns a client for the streams of `tenant`.
     pub fn client_of(&self, tenant: TenantName, retry_for: Duration) -> Result<Client, Failure> {
         let mut target = self.target();
         target.options.tenant = Some(tenant);
         target.any(retry_for)
     }
 
-    /// Every region, for a tenant's streams.
+    /// Returns a client for each region, for the streams of `tenant`.
     pub async fn regions_of(&self, tenant: TenantName, retry_for: Duration) -> Result<Vec<Region>, Failure> {
         let mut target = self.target();
         target.options.tenant = Some(tenant);
         target.all(retry_for).await
     }
 
-    /// A client of one region, for the streams of all tenants in turn.
+    /// Returns a client for one region in the default tenant, for commands that go through all tenants.
     pub fn region(&self, region: Option<String>, retry_for: Duration) -> Result<Client, Failure> {
         let mut target = self.target();
         target.options.region = region;
@@ -81,7 +81,8 @@ impl Anywhere {
         target.region(retry_for)
     }
 
-    /// A client of another region than the one that was named: at its endpoints in the cluster file, or else at the advertised ones.
+    /// Returns a client for a region other than the specified one, using its endpoints in the cluster file or else the
+    /// `advertised` ones.
     pub fn other_region(
         &self,
         name: &str,
@@ -96,7 +97,7 @@ impl Anywhere {
         client(&settings, endpoints.unwrap_or(advertised), retry_for)
     }
 
-    /// A client of one region, for a tenant's streams.
+    /// Returns a client for one region, for the streams of `tenant`.
     pub fn region_of(
         &self,
         tenant: TenantName,
@@ -108,7 +109,7 @@ impl Anywhere {
         target.region(retry_for)
     }
 
-    /// What nodes are called.
+    /// Returns the display names of the nodes.
     pub fn names(&self, topology: &GetTopologyResponse) -> Result<Names, Failure> {
         self.target().names(topology)
     }
@@ -119,28 +120,24 @@ impl Anywhere {
     }
 }
 
-/// A region to talk to.
+/// An admin client for a named region.
 pub struct Region {
-    /// Its name.
     pub name: String,
-    /// What its nodes are asked by.
     pub admin: Admin,
 }
 
-/// A node that was named, with its region.
+/// A node given on the command line, with a client for its region.
 pub struct Node {
-    /// Its id.
     pub id: NodeId,
-    /// The region that it is in.
     pub region: Region,
-    /// What it and the others are called.
+    /// Display names of all nodes in the cluster.
     pub names: Names,
 }
 
 impl Target {
-    /// What a command line says that is still being written.
+    /// Extracts the connection options from an incomplete command line, for shell completion.
     pub fn of_words(words: &[String]) -> Self {
-        // Nobody is to be disturbed there.
+        // Suppress the unencrypted key warning during completion.
         WARNED.call_once(|| {});
         let said = |option: &str| {
             let at = words.iter().rposition(|word| {
@@ -167,13 +164,13 @@ impl Target {
         Self { options }
     }
 
-    /// The same cluster, and the streams of another tenant.
+    /// Returns the same target with a different tenant.
     #[must_use]
     pub fn in_tenant(&self, tenant: TenantName) -> Self {
         Self { options: Options { tenant: Some(tenant), ..self.options.clone() } }
     }
 
-    /// What `--cluster FILE` alone says.
+    /// Returns the target that `--cluster FILE` alone selects.
     pub fn of_file(cluster: &Path) -> Self {
         Self { options: Options { cluster: Some(cluster.to_owned()), ..Options::default() } }
     }
@@ -182,23 +179,24 @@ impl Target {
         Ok(Settings::from(self.options.clone()).resolve()?)
     }
 
-    /// The one region that events go to or come from.
+    /// Returns a client for exactly one region, as needed to publish or consume.
     pub fn region(&self, retry_for: Duration) -> Result<Client, Failure> {
         let settings = self.settings()?;
         client(&settings, settings.endpoints()?, retry_for)
     }
 
-    /// The region that the command line names.
+    /// Returns the value of `--region`.
     pub fn region_named(&self) -> Option<&str> {
         self.options.region.as_deref()
     }
 
-    /// Whether a `cluster.json` says where each region is: so each can be asked from here.
+    /// Returns whether a `cluster.json` lists every region's endpoints, so that each can be queried directly.
     pub fn knows_all(&self) -> Result<bool, Failure> {
         Ok(matches!(self.settings()?.whom, Whom::Cluster(_)))
     }
 
-    /// Any region, for what is the same in all: the one that was named, or all nodes of all.
+    /// Returns a client for data that is the same in all regions. It uses the selected region, or else the nodes of all
+    /// regions.
     pub fn any(&self, retry_for: Duration) -> Result<Client, Failure> {
         let settings = self.settings()?;
         match &settings.whom {
@@ -210,7 +208,7 @@ impl Target {
         }
     }
 
-    /// The region that was named, or the endpoint's; every region of the file if none was.
+    /// Returns the selected region or the endpoint's region, or all regions of the cluster file if none was selected.
     pub async fn named_or_all(&self, retry_for: Duration) -> Result<Vec<Region>, Failure> {
         let settings = self.settings()?;
         match &settings.whom {
@@ -223,15 +221,15 @@ impl Target {
         }
     }
 
-    /// What nodes are called, of those that a node knows.
+    /// Returns the display names of the nodes in `topology`.
     pub fn names(&self, topology: &GetTopologyResponse) -> Result<Names, Failure> {
         let whom = self.settings()?.whom;
         let file = if let Whom::Cluster(file) = &whom { Some(file) } else { None };
         Ok(Names::new(file, &topology.nodes))
     }
 
-    /// The node that is meant, with the region that it is in, wherever the question is asked; for an id that nobody knows the
-    /// region that was named, which says what it thinks of that.
+    /// Resolves a node and finds its region. An unknown ID is paired with the selected region, which then accepts or
+    /// rejects it.
     pub async fn node(&self, node: &NodeArg, retry_for: Duration) -> Result<Node, Failure> {
         let topology = self.any(retry_for)?.admin().topology().await?;
         let names = self.names(&topology)?;
@@ -255,7 +253,7 @@ impl Target {
         Ok(Node { id, region: Region { name, admin }, names })
     }
 
-    /// Every region: of the file, or as the node behind the endpoint knows them, and by way of that.
+    /// Returns a client for every region: directly with a cluster file, or else routed through the given endpoint.
     pub async fn all(&self, retry_for: Duration) -> Result<Vec<Region>, Failure> {
         let settings = self.settings()?;
         let file = match &settings.whom {
@@ -274,7 +272,7 @@ impl Target {
         file.regions.iter().map(region).collect()
     }
 
-    /// Every region, and each of its nodes for itself.
+    /// Returns one client per node, grouped by region.
     pub async fn nodes(&self, retry_for: Duration) -> Result<Vec<(String, Vec<Admin>)>, Failure> {
         let settings = self.settings()?;
         let file = match &settings.whom {
@@ -298,14 +296,14 @@ impl Target {
     }
 }
 
-/// The nodes of each region, as the one that a client talks to knows them; and the way to ask them.
+/// Returns an admin client and the nodes of each region, according to the connected node.
 async fn behind(client: Client) -> Result<(Admin, Vec<(String, Vec<NodeId>)>), Failure> {
     let admin = client.admin();
     let topology = admin.topology().await?;
     let regions = topology.regions.iter().map(|region| {
         let nodes = topology.nodes.iter().filter(|node| node.region == region.name);
         let mut nodes: Vec<NodeId> = nodes.map(|node| NodeId(node.id)).collect();
-        // Whoever has just answered is there.
+        // List the node that just responded first, since it is known to be up.
         nodes.sort_by_key(|node| node.0 != topology.node);
         (region.name.clone(), nodes)
     });
@@ -322,8 +320,8 @@ fn client(settings: &Resolved, endpoints: Vec<String>, retry_for: Duration) -> R
     connect(settings, endpoints, ClientOptions { retry_for, ..ClientOptions::default() })
 }
 
-/// A client that says on stderr why it waits, whenever its nodes have been silent for a while: scripts count on being served after a
-/// restart, and people are to hear at once of an address at which nobody listens.
+/// Creates a client that prints a notice on stderr when its nodes stop responding. It keeps retrying so that scripts
+/// survive a restart, while users learn promptly of a wrong address.
 fn connect(settings: &Resolved, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, Failure> {
     if let Some(name) = &settings.left_out {
         advise_strangers(format!(
@@ -349,7 +347,7 @@ fn connect(settings: &Resolved, endpoints: Vec<String>, options: ClientOptions) 
                     Some(why) => format!("request not completed yet ({why})"),
                     None => format!("no response from {} yet ({trouble})", asked.endpoints()),
                 };
-                // A node may answer other questions meanwhile: that is no news.
+                // Do not repeat the same notice just because a node served other requests in between.
                 if what != said {
                     eprintln!("meridian: {what}; retrying for up to {retry_for} in total");
                     said = what;
@@ -360,7 +358,7 @@ fn connect(settings: &Resolved, endpoints: Vec<String>, options: ClientOptions) 
     Ok(client)
 }
 
-/// An API key without TLS can be read by everybody on its way.
+/// Warns once if the API key would be sent without TLS, where it can be intercepted.
 fn warn_of_plain_key(client: &Client) {
     let Some(endpoint) = client.shows_key_in_plain_to().filter(|_| variable(PLAIN_KEY).is_none()) else {
         return;

@@ -1,4 +1,4 @@
-//! `cluster.json`: how to reach a world's nodes.
+//! `cluster.json`, which lists the addresses of a local cluster's nodes.
 
 use std::path::{Path, PathBuf};
 
@@ -11,68 +11,63 @@ use tokio::sync::mpsc;
 use super::error::io;
 use super::{DevError, DevEvent};
 
-/// The whole file.
+/// The contents of `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterFile {
-    /// In the order in which they were named.
+    /// The regions, in the order that the user listed them.
     pub regions: Vec<ClusterRegion>,
-    /// Of a secure world: the CA's certificate, from the file's own folder.
+    /// In a secure cluster, the path of the CA certificate, relative to this file's directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_ca: Option<PathBuf>,
-    /// The same for the owner's API key.
+    /// In a secure cluster, the path of the owner's API key, relative to this file's directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api_key_file: Option<PathBuf>,
 }
 
-/// A region.
+/// A region's entry in `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterRegion {
-    /// Its name.
     pub name: RegionName,
-    /// Its nodes.
     pub nodes: Vec<ClusterNode>,
 }
 
-/// A node.
+/// A node's entry in `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterNode {
-    /// Its number.
     pub id: NodeId,
-    /// Its name, as in `us-1`.
+    /// The node's name, such as `us-1`.
     pub name: String,
-    /// What clients dial.
+    /// Address of the client listener.
     pub endpoint: String,
-    /// What operators dial.
+    /// Address of the admin listener.
     pub admin: String,
-    /// What clients of Kafka dial, if the node listens for them.
+    /// Address of the Kafka listener, if it is enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kafka: Option<String>,
-    /// Its process.
     pub pid: u32,
-    /// Its folder, with its `node.toml`.
+    /// The directory that contains the node's `node.toml`.
     pub dir: String,
 }
 
 impl ClusterFile {
-    /// Writes it whole or not at all.
+    /// Writes the file atomically.
     ///
     /// # Errors
-    /// The disk's.
+    /// The file cannot be written.
     pub fn write(&self, path: &Path) -> Result<(), DevError> {
         let text = serde_json::to_vec_pretty(self).map_err(|e| io(path)(e.into()))?;
         replace(path, &text, Readers::All).map_err(io(path))
     }
 
-    /// Reads it.
+    /// Reads and parses the file.
     ///
     /// # Errors
-    /// The disk's, or it is not of that form.
+    /// The file cannot be read or is malformed.
     pub fn read(path: &Path) -> Result<Self, DevError> {
         let text = std::fs::read(path).map_err(io(path))?;
         serde_json::from_slice(&text).map_err(|e| io(path)(e.into()))
     }
 
-    /// Sets a node's process.
     pub(super) fn set_pid(&mut self, id: NodeId, pid: u32) {
         for node in self.regions.iter_mut().flat_map(|r| &mut r.nodes).filter(|n| n.id == id) {
             node.pid = pid;
@@ -80,17 +75,17 @@ impl ClusterFile {
     }
 }
 
-/// `cluster.json`, as it is and on the disk.
+/// Keeps `cluster.json` on disk in sync with its in-memory contents.
 #[derive(Debug)]
 pub(super) struct ClusterFileWriter {
     path: PathBuf,
-    /// Nobody is told of a world of which a part is not there yet.
+    /// The contents, and whether they have been published. The file is not written until the whole cluster is up.
     inner: Mutex<(ClusterFile, bool)>,
     events: mpsc::UnboundedSender<DevEvent>,
 }
 
 impl ClusterFileWriter {
-    /// Writes nothing before [`ClusterFileWriter::publish`].
+    /// Creates a writer that writes nothing until [`ClusterFileWriter::publish`] is called.
     pub(super) fn new(path: PathBuf, file: ClusterFile, events: mpsc::UnboundedSender<DevEvent>) -> Self {
         Self { path, inner: Mutex::new((file, false)), events }
     }
@@ -99,7 +94,7 @@ impl ClusterFileWriter {
         &self.path
     }
 
-    /// What it says now.
+    /// Returns the current contents.
     pub(super) fn file(&self) -> ClusterFile {
         self.inner.lock().0.clone()
     }

@@ -1,12 +1,11 @@
-//! A world on one machine: regions with a simulated WAN between them, for demos, tests and development.
+//! A local cluster on one machine, with a simulated WAN between its regions, for demos, tests and development.
 //!
-//! Flows in: [`DevOptions`] and a [`Launcher`]. Flows out: running nodes, `cluster.json` for those who want to reach them,
-//! and [`DevEvent`]s to print. Must never touch a node's data: it writes configurations, formats new folders, starts and
-//! ends nodes. It outlives their deaths.
+//! This module writes configurations, formats new data directories, and starts and stops nodes. It never touches a
+//! node's data, and keeps running when a node dies.
 //!
-//! In the world's folder: `dev.json` is the plan (uuid, ports, round trips), made once and kept; `cluster.json` is there
-//! once all nodes were ready; each node has a folder `us-1`, `us-2`, … with its `node.toml`, its data, and its `log`. A secure world
-//! also has a CA in `pki`, and its owner's API key in `owner.key`.
+//! In the cluster's directory, `dev.json` is the persistent plan (UUID, ports, round-trip times), and `cluster.json`
+//! appears once all nodes are ready. Each node has a directory (`us-1`, `us-2`, …) with its `node.toml`, data and
+//! `log`. A secure cluster also has a CA in `pki` and the owner's API key in `owner.key`.
 
 mod cluster_file;
 mod error;
@@ -31,31 +30,31 @@ pub use error::DevError;
 pub use plan::{Plan, PlannedNode, PlannedRegion};
 pub use world::World;
 
-/// What is asked of `meridian dev`. What is `None` is as the folder remembers it, or the default in a new one.
+/// Options of `meridian dev`. A `None` field takes its value from the existing cluster, or the default for a new one.
 #[derive(Clone, Debug)]
 pub struct DevOptions {
     /// The regions' names, in order. Default: us, eu, ap.
     pub regions: Option<Vec<RegionName>>,
     /// Nodes in each region. Default: 1.
     pub nodes: Option<u32>,
-    /// The world's folder.
+    /// The cluster's directory.
     pub data: PathBuf,
-    /// The first client port; peers listen 100 above, admin 200 above, for clients of Kafka 300 above. Default: free ports.
+    /// The first client port. Peer ports are 100 higher, admin ports 200 and Kafka ports 300. Default: free ports.
     pub base_port: Option<u16>,
-    /// Simulated round trips. Default: none.
+    /// Simulated round-trip times. Default: none.
     pub wan: Option<WanTable>,
-    /// Nodes and clients speak TLS, and clients show an API key. A folder that is secure once stays so.
+    /// Enables TLS and API key authentication. Once enabled for a directory, this stays on.
     pub secure: bool,
-    /// Nodes listen for clients of Kafka, too. A folder in which they do once keeps that.
+    /// Enables the Kafka listeners. Once enabled for a directory, this stays on.
     pub kafka: bool,
-    /// Start a node again when it dies.
+    /// Whether to restart a node that dies.
     pub respawn: bool,
-    /// How long a node may take until it is ready.
+    /// Maximum time for a node to become ready.
     pub ready_within: Duration,
 }
 
 impl DevOptions {
-    /// The defaults, in `data`.
+    /// Returns the default options for a cluster in the directory `data`.
     pub fn new(data: impl Into<PathBuf>) -> Self {
         Self {
             regions: None,
@@ -74,7 +73,7 @@ impl DevOptions {
 /// Any error of a node that runs in this process.
 pub type NodeError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Runs a node in this process until it is told to stop.
+/// Runs a node in this process until the token is cancelled.
 pub type ServeFn = Arc<
     dyn Fn(NodeConfig, CancellationToken) -> Pin<Box<dyn Future<Output = Result<(), NodeError>> + Send>>
         + Send
@@ -84,11 +83,11 @@ pub type ServeFn = Arc<
 /// How nodes are started.
 #[derive(Clone)]
 pub enum Launcher {
-    /// All in this process.
+    /// All nodes run in this process.
     InProcess(ServeFn),
-    /// Each as a process of its own: `exe serve --config node.toml --until-stdin-ends`.
+    /// Each node runs as a child process: `exe serve --config node.toml --until-stdin-ends`.
     Processes {
-        /// The binary `meridian`.
+        /// Path of the `meridian` binary.
         exe: PathBuf,
     },
 }
@@ -102,69 +101,58 @@ impl std::fmt::Debug for Launcher {
     }
 }
 
-/// What happens in a world; `Display` is a line for people.
+/// An event in a local cluster. `Display` formats it for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DevEvent {
-    /// A region was planned with two nodes.
+    /// A region has two nodes, so it cannot tolerate a failure.
     NoneMayFail {
-        /// Which.
         region: RegionName,
     },
-    /// The CA of a secure world was gone.
+    /// The CA of a secure cluster was missing and has been recreated.
     NewAuthority {
-        /// The certificate of the one that was made in its place.
+        /// Path of the new CA certificate.
         certificate: PathBuf,
     },
     /// A node was started.
     Started {
-        /// Its folder's name, as in `us-1`.
+        /// The node's name, such as `us-1`.
         node: String,
-        /// Its process.
         pid: u32,
     },
     /// A node is ready.
     Ready {
-        /// Which.
         node: String,
-        /// Its process.
         pid: u32,
-        /// Since it was started.
+        /// Time since the node was started.
         after: Duration,
     },
-    /// A started node was not ready in time; it goes on trying.
+    /// A node did not become ready in time, but keeps trying.
     NotReady {
-        /// Which.
         node: String,
-        /// Since it was started.
+        /// Time since the node was started.
         after: Duration,
     },
-    /// A node ended without being told to, or could not be started.
+    /// A node exited unexpectedly or failed to start.
     Died {
-        /// Which.
         node: String,
-        /// How.
         how: String,
     },
-    /// The cluster has removed a node: it is not started any more.
+    /// A node was removed from the cluster and will not be restarted.
     Removed {
-        /// Which.
         node: String,
     },
-    /// It will be started again.
+    /// A node that died will be restarted.
     Respawning {
-        /// Which.
         node: String,
-        /// When.
+        /// Delay before the restart.
         after: Duration,
     },
-    /// A node ended as it was told to.
+    /// A node stopped on request.
     Ended {
-        /// Which.
         node: String,
     },
     /// `cluster.json` could not be written.
     ClusterFile {
-        /// Why.
         error: String,
     },
 }

@@ -1,4 +1,4 @@
-//! One node of a world: started, watched, ended, and started again where that is asked for.
+//! Supervises one node of a local cluster: starts, monitors, stops and optionally restarts it.
 
 use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -22,42 +22,41 @@ use super::{DevError, DevEvent, Launcher, NodeError, PlannedNode, ready};
 
 /// How long a node may drain before it is killed.
 const END_WITHIN: Duration = Duration::from_secs(10);
-/// Between a death and the next start; doubled while it dies young.
+/// Delay before restarting a dead node. It doubles while the node keeps crashing soon after startup.
 const RESPAWN_AFTER: Duration = Duration::from_millis(500);
 const RESPAWN_AFTER_MOST: Duration = Duration::from_secs(10);
-/// A node that lived so long did not die of its start.
+/// Uptime after which the restart backoff is reset.
 const GROWN_UP: Duration = Duration::from_secs(60);
-/// How much of a log an error repeats.
+/// Maximum amount of the log to include in an error.
 const LOG_TAIL_BYTES: u64 = 2048;
 
-/// What a node is doing.
+/// The lifecycle state of a supervised node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum State {
     /// Started, not yet ready.
     Starting,
-    /// Ready.
     Ready,
     /// Not ready in time, still running.
     NotReady,
-    /// Dead, how it died, and the end of its log.
+    /// The node died. Holds the exit reason and the tail of its log.
     Dead(String, String),
-    /// Ended as told.
+    /// Stopped on request.
     Ended,
-    /// The cluster has removed it.
+    /// Removed from the cluster.
     Removed,
 }
 
-/// What a node can be told.
+/// A command for a [`NodeSupervisor`].
 pub(super) enum Order {
-    /// SIGKILL, answered once it is dead.
+    /// Sends SIGKILL, and replies once the process has exited.
     Kill(oneshot::Sender<Result<(), DevError>>),
-    /// Start, answered once it is started.
+    /// Starts the node, and replies once it has been spawned.
     Start(oneshot::Sender<Result<(), DevError>>),
-    /// End: SIGTERM, then SIGKILL; answered once it has ended.
+    /// Sends SIGTERM, then SIGKILL after a timeout, and replies once the node has exited.
     End(oneshot::Sender<()>),
 }
 
-/// What a member is made of.
+/// The task that supervises one node.
 pub(super) struct Member {
     pub node: PlannedNode,
     pub world: PathBuf,
@@ -69,18 +68,19 @@ pub(super) struct Member {
     pub events: mpsc::UnboundedSender<DevEvent>,
     pub state: watch::Sender<State>,
     pub orders: mpsc::UnboundedReceiver<Order>,
-    /// Of the process that was started last.
+    /// Log of the most recently started process.
     pub log: Option<Log>,
 }
 
-/// What a process writes. Held open: its folder may be moved or deleted under it, and then it says so there alone.
+/// A node's log file. It is kept open so that the process's last errors can be read even if its directory is moved or
+/// deleted.
 pub(super) struct Log {
     file: File,
-    /// Where the process began.
+    /// Offset at which this process's output starts.
     begin: u64,
 }
 
-/// A node that runs.
+/// A handle to a running node.
 enum Running {
     Process {
         child: Box<Child>,
@@ -94,7 +94,7 @@ enum Running {
 }
 
 impl Running {
-    /// How it ended. May be cancelled and called again.
+    /// Waits for the node to exit and returns the reason. Cancel safe.
     async fn ended(&mut self) -> String {
         match self {
             Self::Process { child, .. } => match child.wait().await {
@@ -109,12 +109,12 @@ impl Running {
         }
     }
 
-    /// Asks it to drain, waits, and ends it the hard way if it does not.
+    /// Asks the node to drain, and kills it after [`STOP_TIMEOUT`].
     async fn end(mut self) {
         match &self {
             Self::Process { child, .. } => {
                 if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
-                    // It may have died just now; the wait tells.
+                    // The process may have just exited, which the wait below detects.
                     let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
                 }
             }
@@ -132,7 +132,7 @@ impl Running {
 }
 
 impl Member {
-    /// Runs the node, and follows orders until told to end it or the world is dropped.
+    /// Runs the node and handles commands until it is stopped or the cluster is dropped.
     pub async fn run(mut self) {
         let mut running = self.start_or_tell();
         let mut started = Instant::now();
@@ -272,12 +272,12 @@ impl Member {
             .arg("serve")
             .arg("--config")
             .arg(&self.config.file)
-            // Its stdin ends when this process does, whatever ended it: no node is left behind.
+            // The child's stdin closes however this process exits, so no node is orphaned.
             .arg("--until-stdin-ends")
             .stdin(Stdio::piped())
             .stdout(log)
             .stderr(same)
-            // A Ctrl-C at the terminal is for this process alone, which then ends its nodes in order.
+            // Ctrl-C must reach only this process, which then stops its nodes gracefully.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -292,7 +292,7 @@ impl Member {
     }
 
     fn tell(&self, event: DevEvent) {
-        // Nobody may be listening.
+        // The receiver may have been dropped.
         let _ = self.events.send(event);
     }
 }
@@ -330,7 +330,7 @@ pub(super) fn tail_of(log: &Path) -> String {
     File::open(log).map(|file| tail(&file, 0)).unwrap_or_default()
 }
 
-/// Those that came after its beginning.
+/// Returns the last lines written after `start_offset`.
 fn tail(mut file: &File, begin: u64) -> String {
     use std::io::{Read as _, Seek as _, SeekFrom};
     let mut read = || -> std::io::Result<Vec<u8>> {
@@ -345,7 +345,7 @@ fn tail(mut file: &File, begin: u64) -> String {
     lines[lines.len().saturating_sub(8)..].join("\n")
 }
 
-/// The last line that tells of an error: of the log, as text or as JSON, of a panic, or what the command ended with.
+/// Finds the last line that is an error log entry (text or JSON), a panic message or the command's exit error.
 fn last_error(log: &str) -> Option<&str> {
     let is_error = |line: &&str| {
         line.starts_with("meridian: ") || line.contains("ERROR") || line.contains("panicked at")

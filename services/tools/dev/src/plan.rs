@@ -1,4 +1,4 @@
-//! A world's plan: what its folder remembers from the first run on.
+//! The plan of a local cluster: its regions, nodes and ports, persisted in `dev.json` on the first run.
 
 use std::path::{Path, PathBuf};
 
@@ -17,38 +17,35 @@ use super::error::io;
 use super::{DevError, DevOptions, security};
 
 const FILE: &str = "dev.json";
-/// How far a node's peer and admin ports are from its client port, with a base port.
+/// Offsets of a node's other ports from its client port, when a base port is given.
 const PEER_PORTS: u16 = 100;
 const ADMIN_PORTS: u16 = 200;
 const KAFKA_PORTS: u16 = 300;
 const DEFAULT_REGIONS: [&str; 3] = ["us", "eu", "ap"];
 
-/// The whole plan, as in `dev.json`.
+/// The contents of `dev.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
-    /// Names the cluster.
     pub cluster: ClusterUuid,
-    /// The regions.
     pub regions: Vec<PlannedRegion>,
-    /// The nodes.
     pub nodes: Vec<PlannedNode>,
-    /// Simulated round trips.
+    /// Simulated round-trip times.
     pub wan: WanTable,
-    /// Whether it is encrypted, and asks who calls.
+    /// Whether TLS and authentication are enabled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub secure: bool,
-    /// Whether every node's folder was formatted. From then on an unformatted folder is a lost disk.
+    /// Whether every node's directory has been formatted. After that, an unformatted directory means a lost disk.
     formatted: bool,
 }
 
-/// A world that can be started.
+/// A local cluster that is ready to be started.
 pub(super) struct LaidOut {
-    /// With the nodes that there are now.
+    /// The plan, without removed nodes and with manually added ones.
     pub plan: Plan,
-    /// Of each of them.
+    /// One configuration per node of `plan`, in the same order.
     pub configs: Vec<NodeConfig>,
-    /// The certificate of a CA that was made in the place of one that is gone.
+    /// Path of the CA certificate, if a missing CA had to be recreated.
     pub new_authority: Option<PathBuf>,
 }
 
@@ -56,11 +53,8 @@ pub(super) struct LaidOut {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlannedRegion {
-    /// Its number.
     pub id: RegionId,
-    /// Its name.
     pub name: RegionName,
-    /// Its shards.
     pub shards: u16,
 }
 
@@ -68,45 +62,36 @@ pub struct PlannedRegion {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlannedNode {
-    /// Its number.
     pub id: NodeId,
-    /// Its folder's name, as in `us-1`.
+    /// The node's name, such as `us-1`, which is also the name of its directory.
     pub name: String,
-    /// Its region.
     pub region: RegionName,
-    /// Where it listens for clients.
     pub client_port: u16,
-    /// Where it listens for peers.
     pub peer_port: u16,
-    /// Where it listens for operators.
     pub admin_port: u16,
-    /// Where it listens for clients of Kafka, if it does.
+    /// `None` if the Kafka listener is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kafka_port: Option<u16>,
 }
 
 impl PlannedNode {
-    /// What operators dial.
     pub fn admin(&self) -> String {
         url(self.admin_port)
     }
 
-    /// Its folder in the world's.
     pub fn folder(&self, world: &Path) -> PathBuf {
         world.join(&self.name)
     }
 
-    /// Its configuration file.
     pub fn config_file(&self, world: &Path) -> PathBuf {
         self.folder(world).join("node.toml")
     }
 
-    /// Its log.
     pub fn log_file(&self, world: &Path) -> PathBuf {
         self.folder(world).join("log")
     }
 
-    /// What clients of Kafka dial; none: it does not listen for them.
+    /// The Kafka listener's address, or `None` if it is disabled.
     pub fn kafka(&self) -> Option<String> {
         self.kafka_port.map(|port| format!("127.0.0.1:{port}"))
     }
@@ -122,10 +107,10 @@ fn url(port: u16) -> String {
 }
 
 impl Plan {
-    /// The plan that the folder remembers, with the round trips now asked for; or a new one. The folder must be locked.
+    /// Loads or creates the plan, and applies the WAN, TLS and Kafka options. The directory must be locked.
     ///
     /// # Errors
-    /// The folder holds another world than is asked for, or what is asked for cannot be.
+    /// The options are invalid or conflict with the existing cluster.
     pub(super) fn of(options: &DevOptions) -> Result<Self, DevError> {
         let file = options.data.join(FILE);
         let mut plan = match std::fs::read(&file) {
@@ -197,7 +182,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Gives a port for clients of Kafka to each node that has none.
+    /// Assigns a Kafka port to each node that has none.
     fn listen_for_kafka(&mut self, base: Option<u16>) -> Result<(), DevError> {
         let nodes = self.nodes.len();
         let ports: Vec<u16> = match base {
@@ -207,7 +192,7 @@ impl Plan {
                 ports.map_err(|_| DevError::BasePort { base, nodes, last: first + nodes as u32 - 1 })?
             }
             None => {
-                // Nobody listens yet on those that the plan has, and they may be found again.
+                // The plan's other ports are not bound yet, so the search may return them again.
                 let taken: Vec<u16> =
                     self.nodes.iter().flat_map(PlannedNode::ports).map(|(_, port)| port).collect();
                 let count = nodes + taken.len();
@@ -221,7 +206,7 @@ impl Plan {
         Ok(())
     }
 
-    /// What is asked for again must be what is there.
+    /// Checks that the options agree with the existing cluster.
     fn check_asked(&self, options: &DevOptions) -> Result<(), DevError> {
         let list = |names: &mut dyn Iterator<Item = &RegionName>| {
             names.map(RegionName::as_str).collect::<Vec<_>>().join(",")
@@ -250,26 +235,25 @@ impl Plan {
         }
     }
 
-    /// What clients dial.
+    /// The URL of a node's client listener.
     pub fn endpoint(&self, node: &PlannedNode) -> String {
         let scheme = if self.secure { "https" } else { "http" };
         format!("{scheme}://127.0.0.1:{}", node.client_port)
     }
 
-    /// A region's nodes.
     pub(super) fn nodes_of(&self, region: &RegionName) -> impl Iterator<Item = &PlannedNode> {
         self.nodes.iter().filter(move |node| node.region == *region)
     }
 
-    /// The regions that stand still when one of their nodes does, although they have more than one.
+    /// The regions with exactly two nodes, which lose their majority when either node fails.
     pub(super) fn none_may_fail(&self) -> impl Iterator<Item = &RegionName> {
         self.regions.iter().map(|region| &region.name).filter(|name| self.nodes_of(name).count() == 2)
     }
 
-    /// Remembers the plan, writes each node's configuration, formats folders that are new.
+    /// Saves the plan, writes each node's configuration and formats new data directories.
     ///
     /// # Errors
-    /// A configuration was changed by hand until it fits no more, or a formatted folder was lost.
+    /// An edited configuration no longer matches the plan, or a formatted directory was lost.
     pub(super) fn lay_out(mut self, world: &Path) -> Result<LaidOut, DevError> {
         let gone = |node: &PlannedNode| folder::is_removed(&node.folder(world));
         let mut present =
@@ -277,14 +261,14 @@ impl Plan {
         let added = present.added(world);
         present.nodes.extend(added.iter().map(|(node, _)| node.clone()));
         present.check_ports()?;
-        // First of all: ports and uuid must be the same again even if this is cut short.
+        // Save first, so that the ports and UUID stay the same even if this run is interrupted.
         self.save(world)?;
         let planned = self.nodes.iter().filter(|node| !gone(node));
         let mut configs = planned.map(|node| self.configure(node, world)).collect::<Result<Vec<_>, _>>()?;
         if !self.formatted {
             for config in &configs {
                 if !folder::is_formatted(config)? {
-                    // One owner's key is enough, and that is the world's.
+                    // Format without authentication, because the cluster needs only its one shared owner key.
                     folder::format(&NodeConfig { auth: AuthSection::default(), ..config.clone() })?;
                 }
             }
@@ -296,7 +280,7 @@ impl Plan {
             self.save(world)?;
         }
         for config in &configs {
-            // A folder that was formatted once and is empty now is refused here, before anything is started.
+            // Reject a previously formatted directory that is now empty, before any node starts.
             drop(folder::Folder::take(config)?);
         }
         configs.extend(added.into_iter().map(|(_, config)| config));
@@ -304,8 +288,7 @@ impl Plan {
         Ok(LaidOut { plan: present, configs, new_authority })
     }
 
-    /// Nodes that were added to the cluster by hand, with their folders beside the others'. One that runs is left to whoever
-    /// started it.
+    /// Finds manually added nodes whose directories are in `cluster_dir`. Nodes that are already running are skipped.
     fn added(&self, world: &Path) -> Vec<(PlannedNode, NodeConfig)> {
         let Ok(entries) = std::fs::read_dir(world) else { return Vec::new() };
         let mut names: Vec<String> =
@@ -336,7 +319,8 @@ impl Plan {
         replace(&file, &text, Readers::All).map_err(io(&file))
     }
 
-    /// The node's `node.toml`: written if it is new; kept if it is there, with the round trips now asked for.
+    /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its WAN, TLS and Kafka
+    /// settings.
     fn configure(&self, node: &PlannedNode, world: &Path) -> Result<NodeConfig, DevError> {
         let file = node.config_file(world);
         let folder = node.folder(world);
@@ -349,7 +333,8 @@ impl Plan {
         }
         let mut config = NodeConfig::load(&file)?;
         let wanted = self.config(node, &file);
-        // Either may have none: the file of a world that gets it now, and the plan where it was added by hand.
+        // The Kafka listener may be missing on either side: in the file if it is being enabled now, or in the plan if
+        // it was added manually.
         let kafka =
             [config.listen.kafka.or(wanted.listen.kafka), wanted.listen.kafka.or(config.listen.kafka)];
         let [own_kafka, planned_kafka] = kafka.map(|at| at.map_or_else(String::new, |at| at.to_string()));
@@ -380,7 +365,7 @@ impl Plan {
         Ok(config)
     }
 
-    /// What a new node's configuration says of sizes. Several nodes a region share one machine: each takes little of it.
+    /// Resource settings for a new node. They are reduced if regions have several nodes, which all share one machine.
     fn sizes(&self) -> (LimitsSection, StorageSection, RuntimeSection) {
         if self.nodes.len() <= self.regions.len() {
             return Default::default();
@@ -411,7 +396,7 @@ impl Plan {
             cluster: ClusterSection {
                 uuid: self.cluster,
                 allow_founding: true,
-                // The UUID was drawn for this folder, so there is no existing cluster to listen for.
+                // The UUID was generated for this directory, so there is no existing cluster to listen for.
                 founding_delay: Span::millis(0),
                 regions: regions
                     .map(|r| RegionEntry { id: r.id, name: r.name.clone(), shards: r.shards })
@@ -448,7 +433,7 @@ impl Plan {
         }
     }
 
-    /// Whether all listeners can have their ports now.
+    /// Checks that every listener's port is currently free.
     pub(super) fn check_ports(&self) -> Result<(), DevError> {
         let remedy = "--base-port with a new --data directory";
         for node in &self.nodes {
@@ -475,7 +460,7 @@ fn write(config: &NodeConfig) -> Result<(), DevError> {
     replace(&config.file, text.as_bytes(), Readers::All).map_err(io(&config.file))
 }
 
-/// Client, peer and admin port of each node.
+/// Chooses each node's client, peer and admin ports.
 fn choose_ports(base: Option<u16>, nodes: usize) -> Result<Vec<[u16; 3]>, DevError> {
     if let Some(base) = base {
         let last = u32::from(base) + u32::from(ADMIN_PORTS) + nodes as u32 - 1;

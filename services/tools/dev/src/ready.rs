@@ -1,4 +1,4 @@
-//! Asks a node's admin listener whether it is ready.
+//! Polls a node's admin listener for readiness.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ async fn is_ready(admin_port: u16) -> bool {
     matches!(timeout(ASK_WITHIN, status(admin_port)).await, Ok(Ok(200)))
 }
 
-/// One request a connection, and of the answer only its first line: no HTTP library is needed for that.
+/// Returns the HTTP status of `/readyz`. Only the status line is parsed, so no HTTP library is needed.
 async fn status(admin_port: u16) -> std::io::Result<u16> {
     let mut stream = TcpStream::connect(("127.0.0.1", admin_port)).await?;
     let request = "GET /readyz HTTP/1.1\r\nhost: 127.0.0.1\r\nconnection: close\r\n\r\n";

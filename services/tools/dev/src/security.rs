@@ -1,6 +1,6 @@
-//! What a secure world has beside its nodes: a CA, their certificates, and the owner's API key.
+//! Provisions the CA, the node certificates and the owner's API key of a secure local cluster.
 //!
-//! All of it is made when it is missing, and whatever names a file does so from its own folder: a world can be moved.
+//! Missing files are recreated. All paths are relative, so the cluster's directory can be moved.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,26 +13,26 @@ use meridian_tls::{Audience, NodeName, ServerTls, TlsFiles};
 use super::DevError;
 use super::error::io;
 
-/// In the world's folder.
+/// Relative to the cluster's directory.
 const AUTHORITY: &str = "pki";
 const OWNER_KEY: &str = "owner.key";
-/// In a node's.
+/// Relative to a node's directory.
 const CERTIFICATES: &str = "tls";
-/// Longer than anybody keeps a world.
+/// Longer than any local cluster is kept.
 const LASTING: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// What a node's configuration says of it.
+/// The `[tls]` section for a node of a secure cluster.
 pub(super) fn section() -> TlsSection {
     certificates::section(Path::new(CERTIFICATES), &Path::new("..").join(AUTHORITY))
 }
 
-/// The files that clients need, as `cluster.json` names them: the CA's certificate and the owner's key.
+/// Paths of the CA certificate and the owner key, as listed in `cluster.json`.
 pub(super) fn files() -> (PathBuf, PathBuf) {
     (Path::new(AUTHORITY).join("ca.crt"), OWNER_KEY.into())
 }
 
-/// Makes what is missing. Nodes that are new know none of the keys that may lie there from a world before. Gives the certificate of a new
-/// CA where there was another one.
+/// Creates any missing CA, certificates and owner key. A new cluster always gets a new key, because it does not know
+/// keys left by an earlier cluster. Returns the CA certificate's path if a lost CA was replaced.
 pub(super) fn lay_out(
     world: &Path,
     nodes: &[NodeConfig],
@@ -67,7 +67,8 @@ fn name(node: &NodeConfig) -> NodeName {
     NodeName { cluster: node.cluster.uuid, node: node.node.id }
 }
 
-/// Whether a node's files are good, its own, and of the CA that it trusts. What was revoked stays so.
+/// Whether the node has valid certificates of its own from the CA that it trusts. Revocation is ignored, so a revoked
+/// certificate is not replaced.
 fn has_certificates(node: &NodeConfig) -> bool {
     let tls = &node.tls;
     let at = |file: &Option<PathBuf>| file.as_deref().map(|file| node.beside(file));

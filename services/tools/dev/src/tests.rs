@@ -1,4 +1,4 @@
-//! The world around its nodes, with nodes that only say that they are ready.
+//! Tests for local cluster management, using fake nodes that only report readiness.
 
 use std::path::Path;
 
@@ -12,10 +12,10 @@ use tokio::sync::mpsc;
 
 use super::*;
 
-/// A node that has nothing but `/readyz`. It ends when told to, or when its folder has a file `die`.
+/// A node that serves only `/readyz`. It exits when cancelled, or when a file named `die` appears in its directory.
 async fn fake_node(config: NodeConfig, stop: CancellationToken) -> Result<(), NodeError> {
     let listener = TcpListener::bind(config.listen.admin).await?;
-    // As the catalog takes an owner's key up.
+    // Simulate the catalog registering the owner key.
     let _ = std::fs::remove_file(config.data_dir().join("owner.key.waiting"));
     loop {
         tokio::select! {
@@ -26,7 +26,7 @@ async fn fake_node(config: NodeConfig, stop: CancellationToken) -> Result<(), No
                 }
             }
             accepted = listener.accept() => {
-                // Whoever dials and is gone, or says nothing, is no trouble of the node's.
+                // Clients that disconnect or send nothing must not affect the node.
                 let Ok((mut stream, _)) = accepted else { continue };
                 tokio::spawn(async move {
                     let mut request = [0; 256];
@@ -43,14 +43,14 @@ fn in_process() -> Launcher {
     Launcher::InProcess(Arc::new(|config, stop| Box::pin(fake_node(config, stop))))
 }
 
-/// Another process writes it: a file that this one has open for writing goes along into a child that another test forks at
-/// that moment, and cannot be executed until that child has let go of it.
+/// Writes the script from a child process. A write handle in this process could be inherited by a child that another
+/// test forks, and the script cannot be executed while that handle is open.
 fn write_script(path: &Path, text: &str) {
     let write = ["-c", "printf %s \"$1\" >\"$0\" && chmod 755 \"$0\"", path.to_str().unwrap(), text];
     assert!(std::process::Command::new("sh").args(write).status().unwrap().success());
 }
 
-/// This test binary as a node's process: `serve --config X` becomes a run of the test `as_a_process` alone.
+/// Launches this test binary as a node: `serve --config X` runs only the test `as_a_process`.
 fn processes(folder: &Path) -> Launcher {
     let exe = folder.join("fake-meridian");
     let me = std::env::current_exe().unwrap();
@@ -62,7 +62,7 @@ fn processes(folder: &Path) -> Launcher {
     Launcher::Processes { exe }
 }
 
-/// A node, when run by [`processes`]; a node by that name never exists otherwise, and there is nothing to test.
+/// Acts as a fake node when launched by [`process_launcher`], and does nothing otherwise.
 #[tokio::test]
 async fn as_a_process() {
     let Ok(config) = std::env::var("FAKE_NODE") else { return };
@@ -74,7 +74,7 @@ async fn as_a_process() {
         term.recv().await;
         told.cancel();
     });
-    // As `--until-stdin-ends` does.
+    // Stop when stdin closes, like `--until-stdin-ends`.
     let orphaned = stop.clone();
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
@@ -103,7 +103,7 @@ async fn start(options: DevOptions, launcher: Launcher) -> Result<(World, Events
 async fn until(events: &mut Events, what: impl Fn(&DevEvent) -> bool) -> DevEvent {
     let next = async {
         loop {
-            let event = events.recv().await.expect("the world goes on");
+            let event = events.recv().await.expect("the cluster is still running");
             if what(&event) {
                 return event;
             }
@@ -130,7 +130,7 @@ async fn a_second_run_finds_the_same_world() {
     assert_eq!(config.listen.client.port(), first.nodes[0].client_port);
     world.end().await;
 
-    // Changed by hand, and kept.
+    // Manual edits are preserved.
     let file = dir.path().join("us-1/node.toml");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, format!("{text}\n[limits]\nsubscribers = 7\n")).unwrap();
@@ -139,7 +139,7 @@ async fn a_second_run_finds_the_same_world() {
     world.end().await;
     assert_eq!(NodeConfig::load(&file).unwrap().limits.subscribers, 7);
 
-    // Other round trips are a change that can be asked for.
+    // Round-trip times may be changed on a later run.
     let asked = DevOptions { wan: Some("us-ap=150ms".parse().unwrap()), ..options(dir.path()) };
     let (world, _events) = start(asked, in_process()).await.unwrap();
     world.end().await;
@@ -201,7 +201,7 @@ async fn a_world_that_is_secure_once_stays_so_wherever_it_is_moved() {
     let text = String::from_utf8(read(&first, "dev.json")).unwrap();
     assert!(!text.contains("secure"), "a version that does not know the word reads it: {text}");
 
-    // One that was plain becomes secure.
+    // A plaintext cluster can be made secure.
     let secure = begun(&first, true).await;
     let node = config(&first, "eu-1");
     assert!(node.auth.required && node.tls.encrypts("client") && node.tls.encrypts("peer"));
@@ -217,13 +217,13 @@ async fn a_world_that_is_secure_once_stays_so_wherever_it_is_moved() {
     assert_eq!((read(&second, "pki/ca.crt"), read(&second, "owner.key")), (ca.clone(), key.clone()));
     assert!(second.join("us-1/tls/peer.crt").is_file(), "what is lost is made again");
 
-    // The certificates of another CA are of no use, and neither is the key of a cluster that is gone.
+    // Certificates from another CA are replaced, and so is the owner key of a deleted cluster.
     std::fs::remove_dir_all(second.join("pki")).unwrap();
     let before = read(&second, "eu-1/tls/peer.crt");
     assert!(with_events(&second, false).await.1, "it is said that there is another CA");
     assert_ne!((read(&second, "pki/ca.crt"), read(&second, "eu-1/tls/peer.crt")), (ca, before));
 
-    // As where somebody makes one by hand.
+    // Simulate a manually created CA.
     let other =
         AuthorityFolder::found(&second.join("pki"), "example.com", Duration::from_secs(3600)).unwrap();
     let before = read(&second, "eu-1/tls/peer.crt");
@@ -243,11 +243,11 @@ async fn a_world_that_is_secure_once_stays_so_wherever_it_is_moved() {
 
 #[tokio::test]
 async fn no_world_is_founded_in_the_folder_of_a_node() {
-    // An installed node has its configuration elsewhere.
+    // An installed node keeps its configuration elsewhere, so any one of these files identifies a node.
     for name in ["node.toml", "node.lock", "volume"] {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join(name)).unwrap();
-        let Err(error) = start(options(dir.path()), in_process()).await else { panic!("it is a node's") };
+        let Err(error) = start(options(dir.path()), in_process()).await else { panic!("a node's data directory must be rejected") };
         assert!(matches!(error, DevError::NodeFolder { .. }), "{error}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is made there");
     }
@@ -262,7 +262,7 @@ async fn a_world_opens_again_after_nodes_were_replaced_in_it() {
         [1, 2].map(|node| NodeConfig::load(&dir.path().join(format!("us-{node}/node.toml"))).unwrap());
     world.end().await;
 
-    // One was removed and knows it, and another was added in the world's folder.
+    // One node has recorded its removal, and another has been added in the cluster's directory.
     meridian_node::folder::Folder::take(&first).unwrap().note_removed().unwrap();
     let ports = ports::free(3).unwrap();
     let listen =
@@ -283,7 +283,7 @@ async fn a_world_opens_again_after_nodes_were_replaced_in_it() {
     let known: Vec<u32> = world.cluster().regions[0].nodes.iter().map(|node| node.id.0).collect();
     assert_eq!(known, [2, 3, 9]);
 
-    // One learns it while it runs, and the world goes on without it.
+    // A node is removed while it runs, and the cluster continues without it.
     std::fs::write(second.data_dir().join("removed"), "").unwrap();
     std::fs::write(dir.path().join("us-2/die"), "").unwrap();
     until(&mut events, |e| matches!(e, DevEvent::Removed { node } if node == "us-2")).await;
@@ -376,7 +376,7 @@ async fn a_region_has_as_many_nodes_as_asked_for() {
         }
     }
 
-    // A world outlives any of them.
+    // The cluster survives the death of a node.
     std::fs::write(dir.path().join("us-2/die"), "").unwrap();
     let died = until(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
     assert_eq!(died, DevEvent::Died { node: "us-2".into(), how: "told to die".into() });
@@ -435,7 +435,7 @@ async fn base_port_sets_every_port() {
                 }
                 return world.end().await;
             }
-            // Somebody has one of them: then that one is named, and others may be free.
+            // One of the ports is in use. Check that the error names it, and try another base port.
             Err(DevError::PortInUse { port, .. }) => {
                 let all = [base, base + 1].map(|port| [port, port + 100, port + 200]);
                 assert!(all.as_flattened().contains(&port), "{port} of {base}");
@@ -443,7 +443,7 @@ async fn base_port_sets_every_port() {
             Err(error) => panic!("{error}"),
         }
     }
-    panic!("no six ports are free");
+    panic!("found no base port with six free ports");
 }
 
 #[tokio::test]

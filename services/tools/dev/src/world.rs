@@ -1,4 +1,4 @@
-//! A running world.
+//! Starts and controls the nodes of a local cluster.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,7 +23,8 @@ const LOCK: &str = "dev.lock";
 const CLUSTER_FILE: &str = "cluster.json";
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// A running world. End it with [`World::end`]; one that is dropped ends its nodes as well, but nobody waits for it.
+/// A running local cluster. Stop it with [`LocalCluster::stop`]. Dropping it also stops the nodes, but does not wait
+/// for them.
 #[derive(Debug)]
 pub struct World {
     folder: PathBuf,
@@ -42,10 +43,10 @@ struct Handle {
 }
 
 impl World {
-    /// Starts a world and waits until all of its nodes are ready; then `cluster.json` is there.
+    /// Starts the cluster, waits until its founders are ready, and writes `cluster.json`.
     ///
     /// # Errors
-    /// What is asked for cannot be, or a node died or was not ready in time; no node is left running then.
+    /// The options are invalid, or a node died or did not become ready in time. No node is left running.
     pub async fn start(
         options: DevOptions,
         launcher: Launcher,
@@ -55,7 +56,7 @@ impl World {
             return Err(DevError::NodeFolder { folder: options.data });
         }
         std::fs::create_dir_all(&options.data).map_err(io(&options.data))?;
-        // What is written down (cluster.json, arguments of children) must hold from any other folder too.
+        // Paths in `cluster.json` and in child process arguments must work from any directory.
         let folder = options.data.canonicalize().map_err(io(&options.data))?;
         let lock = FolderLock::acquire(&folder, LOCK)?;
         let options = DevOptions { data: folder.clone(), ..options };
@@ -64,12 +65,12 @@ impl World {
         let no_spare = plan.none_may_fail().map(|region| DevEvent::NoneMayFail { region: region.clone() });
         let new_authority = new_authority.map(|certificate| DevEvent::NewAuthority { certificate });
         for event in no_spare.chain(new_authority) {
-            // Nobody may be listening.
+            // The receiver may have been dropped.
             let _ = events.send(event);
         }
 
         let path = folder.join(CLUSTER_FILE);
-        // The last run's would be taken for this one's.
+        // Delete the previous run's file, which would signal readiness too early.
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(io(&path)(error)),
             _ => {}
@@ -114,7 +115,7 @@ impl World {
 
     async fn all_ready(&self, options: &DevOptions) -> Result<(), DevError> {
         for (node, handle) in self.plan.nodes.iter().zip(&self.handles) {
-            // One that was added by hand may still have to be admitted, which takes a world that runs.
+            // A manually added node may still need to be admitted, which requires a running cluster.
             if handle.is_founder {
                 self.ready(&node.name, options.ready_within).await?;
             }
@@ -125,7 +126,7 @@ impl World {
     /// Waits until a node is ready.
     ///
     /// # Errors
-    /// It died, or was not ready in time after its start.
+    /// The node died or did not become ready in time.
     pub async fn ready(&self, name: &str, within: Duration) -> Result<(), DevError> {
         let mut state = self.handle(name)?.state.clone();
         let node = name.to_owned();
@@ -144,47 +145,44 @@ impl World {
         }
     }
 
-    /// The world's folder.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// The world's plan.
     pub fn plan(&self) -> &Plan {
         &self.plan
     }
 
-    /// Where `cluster.json` is.
     pub fn cluster_path(&self) -> &Path {
         self.cluster_file.path()
     }
 
-    /// What `cluster.json` says.
+    /// The current contents of `cluster.json`.
     pub fn cluster(&self) -> ClusterFile {
         self.cluster_file.file()
     }
 
-    /// SIGKILLs a node, as a power cut would; returns once it is dead.
+    /// Kills a node with SIGKILL and waits for it to exit.
     ///
     /// # Errors
-    /// No such node, or it runs in this process.
+    /// The node does not exist or runs in this process.
     pub async fn kill(&self, name: &str) -> Result<(), DevError> {
         let (answer, killed) = oneshot::channel();
         self.order(name, Order::Kill(answer))?;
         killed.await.map_err(|_| DevError::NoSuchNode(name.to_owned()))?
     }
 
-    /// Starts a node that is dead.
+    /// Restarts a dead node.
     ///
     /// # Errors
-    /// No such node, it runs already, or it cannot be started.
+    /// The node does not exist, is already running, or fails to start.
     pub async fn start_node(&self, name: &str) -> Result<(), DevError> {
         let (answer, started) = oneshot::channel();
         self.order(name, Order::Start(answer))?;
         started.await.map_err(|_| DevError::NoSuchNode(name.to_owned()))?
     }
 
-    /// Ends all nodes that were started here: each may drain for 10 s, then it is killed.
+    /// Stops all nodes. Each may drain for 10 s before it is killed.
     pub async fn end(self) {
         let mut answers = Vec::new();
         for handle in &self.handles {
@@ -216,14 +214,14 @@ impl World {
     }
 }
 
-/// Waits until the catalog has taken up the owner's key: with the first command somebody shows it.
+/// Waits until the catalog has registered the owner key, which the user's first command needs.
 async fn until_known(node: &NodeConfig, within: Duration) {
     let known = async {
         while owner_key::is_waiting(node) {
             tokio::time::sleep(LOOK_EVERY).await;
         }
     };
-    // The node's log says why not; it goes on trying.
+    // On timeout, the node logs the reason and keeps retrying.
     let _ = tokio::time::timeout(within, known).await;
 }
 

@@ -1,4 +1,5 @@
-//! Single rounds of a volume, with what is in them, as they were written: also what was truncated since.
+//! Prints individual rounds of a volume and their entries as they were written, including entries that were truncated
+//! later.
 
 use clap::Args;
 use meridian_terminal::colour::Tone;
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 use super::names::Names;
 use crate::inspect::{DataFolder, Record, ScannedEntry, ScannedRound, files, scan};
 
-/// Which rounds and entries to show.
+/// Options that select the rounds and entries to show.
 #[derive(Debug, Args)]
 pub struct Wanted {
     /// Show the rounds (group commits) in this volume file, with their entries.
@@ -27,13 +28,13 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// Whether anything in particular is wanted.
+    /// Returns whether any filter option was given.
     pub fn is_some(&self) -> bool {
         self.file.is_some() || self.round.is_some() || self.shard.is_some()
     }
 }
 
-/// Prints them, file by file.
+/// Prints the matching rounds, file by file.
 pub fn print(folder: &DataFolder, wanted: &Wanted, names: &Names, is_json: bool) -> Outcome {
     let failed = |error: std::io::Error| Failure {
         exit: Exit::NotSo,
@@ -99,7 +100,7 @@ fn entries_of(count: u64) -> String {
     if count == 1 { "1 entry".to_owned() } else { format!("{} entries", human::count(count)) }
 }
 
-/// An entry in a line.
+/// Formats an entry as one line.
 fn told(entry: &ScannedEntry, names: &Names) -> String {
     let shard = names.shard(entry.shard());
     match entry {

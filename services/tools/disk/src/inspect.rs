@@ -1,6 +1,7 @@
-//! A node's data folder as it lies there, for people whose node does not start.
+//! Read-only inspection of a data directory, for diagnosing a node that does not start.
 //!
-//! In: a folder, whoever has it. Out: what is in each part of it, or for what reason a start would refuse that part. Must never change anything.
+//! Reports the contents of each subdirectory, or the reason that startup would reject it. It also works while the node
+//! is running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,117 +32,101 @@ pub use meridian_storage::{
     Damage, DamageKind, DiskIdentity, IdentityError, ScannedEntry, ScannedRound, VolumeError,
 };
 
-/// So often a part that a running node writes to is read again, if something seems to be wrong with it.
+/// Maximum number of attempts to read data that a running node may be modifying.
 const TRIES: usize = 5;
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Why there is nothing to look at.
+/// An error that prevents a directory from being inspected.
 #[derive(Debug, thiserror::Error)]
 pub enum InspectError {
-    /// No such folder.
     #[error("directory {} does not exist", .0.display())]
     NoFolder(PathBuf),
-    /// One of these is meant.
+    /// The directory contains several nodes' directories.
     #[error("{} contains several nodes; pass the directory of one of them: {}", folder.display(), nodes.join(", "))]
     SeveralNodes {
-        /// Which folder.
         folder: PathBuf,
-        /// Their folders.
+        /// Paths of the nodes' directories.
         nodes: Vec<String>,
     },
-    /// Of something else.
+    /// The directory contains unrelated files.
     #[error("{} is not a node's data directory: it has no `volume` subdirectory", .0.display())]
     Other(PathBuf),
-    /// Nothing of a node is in it.
+    /// The directory contains no node data.
     #[error(
         "{}: this directory contains no node data. For a new node, run `meridian format`. If the node \
          lost its disk, it must rejoin as a new node: give it a new id",
         .0.display()
     )]
     Empty(PathBuf),
-    /// The part of it is gone by which the others are read.
+    /// The volume is missing, and the other parts cannot be read without it.
     #[error("{}: {part}", folder.display())]
     Lost {
-        /// Which folder.
         folder: PathBuf,
-        /// Which part.
         part: LostPart,
     },
-    /// Somebody else's.
     #[error("permission denied for {}: run the command as the node's user, or as root", .0.display())]
     Denied(PathBuf),
-    /// Whose it is cannot be told, and without that nothing can be read.
+    /// The disk identity is unreadable, and nothing else can be read without it.
     #[error("{}: {source}", folder.display())]
     Identity {
-        /// Which folder.
         folder: PathBuf,
-        /// Why not.
         source: IdentityError,
     },
-    /// The disk fails.
     #[error("{}: {source}", path.display())]
     Io {
-        /// Which file or folder.
         path: PathBuf,
-        /// Why.
         source: io::Error,
     },
 }
 
-/// The room that the parts of a folder take, in bytes.
+/// Disk usage of a data directory, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Room {
-    /// The volume, with what is made ahead and set aside.
+    /// The volume, including preallocated and quarantined files.
     pub volume: u64,
-    /// The index.
     pub index: u64,
     /// The logs of both Raft groups.
     pub raft: u64,
-    /// What the disk has left.
+    /// Available space on the file system.
     pub free: u64,
-    /// What it holds in all.
+    /// Total size of the file system.
     pub disk: u64,
 }
 
-/// A data folder.
+/// A read-only view of a data directory.
 pub struct DataFolder {
-    /// Where it is.
     pub root: PathBuf,
-    /// Who has it; it may have changed while it was read.
+    /// The process that has locked the directory. If set, the data may change while it is read.
     pub holder: Option<String>,
-    /// Its node knows that it was removed.
+    /// Whether the directory is marked as belonging to a removed node.
     pub is_removed: bool,
-    /// Whose it is.
     pub identity: DiskIdentity,
-    /// How often its node has started.
+    /// The boot counter: how many times the node has started.
     pub boots: Result<Boot, IdentityError>,
-    /// What its parts take.
     pub room: Room,
     volume: Arc<ReadOnlyDisk>,
     layout: Layout,
 }
 
-/// What is in the parts of a data folder.
+/// The result of reading each part of a data directory.
 pub struct Parts {
-    /// The index.
     pub index: Result<StoredIndex, IndexError>,
-    /// Raft groups that the node was in, and of which it has nothing.
+    /// Raft groups that the node had joined but whose data is missing.
     pub lost: Vec<LostPart>,
-    /// The catalog; none: a start makes it, if it is not lost.
+    /// `None` if there is no catalog. Startup creates one, unless it is listed in `lost`.
     pub catalog: Result<Option<StoredGroup<Catalog>>, StoreError>,
-    /// The region's placement; none: the same.
+    /// `None` if there is no placement. Startup creates one, unless it is listed in `lost`.
     pub placement: Result<Option<StoredGroup<Placement>>, StoreError>,
-    /// The volume.
     pub volume: Result<StoredVolume, VolumeError>,
-    /// What a start would open each shard with.
+    /// The state in which startup would open each shard.
     pub openings: BTreeMap<ShardId, Opening>,
 }
 
 impl DataFolder {
-    /// Looks at a folder.
+    /// Opens a data directory for inspection.
     ///
     /// # Errors
-    /// [`InspectError`].
+    /// See [`InspectError`].
     pub fn open(root: &Path) -> Result<Self, InspectError> {
         let io = |source| InspectError::Io { path: root.to_owned(), source };
         let layout = Layout::at(root.to_owned());
@@ -170,29 +155,29 @@ impl DataFolder {
         })
     }
 
-    /// The volume's folder.
+    /// Read-only access to the volume's directory.
     pub fn volume(&self) -> &ReadOnlyDisk {
         &self.volume
     }
 
-    /// The catalog that it holds, if that can be read.
+    /// Reads the stored catalog.
     pub fn catalog(&self) -> Result<Option<StoredGroup<Catalog>>, StoreError> {
         self.group(&self.layout.catalog)
     }
 
-    /// Reads all of it. `read` hears how many bytes of the volume were read since it was called last.
+    /// Reads the whole directory. `on_progress` receives the number of volume bytes read since its previous call.
     ///
     /// # Errors
-    /// Who has the folder cannot be told.
+    /// The directory or its lock cannot be checked.
     pub fn read(&mut self, read: &dyn Fn(u64)) -> Result<Parts, InspectError> {
-        // The index first: it must not be ahead of the volume.
+        // Read the index first, so that it is not ahead of the volume.
         let index = self.settled(|| StoredIndex::read(&self.layout.index), Result::is_ok);
         let catalog = self.catalog();
         let lost = self.lost_groups(&catalog)?;
         let home = catalog.as_ref().ok().and_then(|catalog| home(&catalog.as_ref()?.machine, &self.identity));
         let incarnation = home.map_or(Incarnation(1), |(origin, _)| origin.incarnation);
         let placement = self.group(&self.layout.placement_of(incarnation));
-        // Without an index a start reads the whole volume, as one does after a damaged index was moved away.
+        // Without a usable index, read the whole volume, as startup does after a damaged index is removed.
         let none = StoredIndex::default();
         let known = index.as_ref().unwrap_or(&none);
         let volume = self.settled(
@@ -200,7 +185,7 @@ impl DataFolder {
             |volume| volume.as_ref().is_ok_and(|volume| !is_damaged_at_end(volume)),
         );
         let openings = volume.as_ref().map(|volume| openings(volume, known, home)).unwrap_or_default();
-        // It may have been started meanwhile.
+        // The node may have been started in the meantime.
         self.holder = self.holder.take().or(holder(&self.root)?);
         Ok(Parts { index, lost, catalog, placement, volume, openings })
     }
@@ -211,7 +196,7 @@ impl DataFolder {
     ) -> Result<Vec<LostPart>, InspectError> {
         let io = |source| InspectError::Io { path: self.root.clone(), source };
         let mut lost = folder::lost_groups(&self.root, &*self.volume).map_err(io)?;
-        // One that a start has made in the place of a lost one knows no cluster.
+        // An empty catalog that an earlier start created in place of a lost one also counts as lost.
         let is_blank =
             catalog.as_ref().is_ok_and(|found| found.as_ref().is_none_or(|group| group.applied == 0));
         if is_blank && !lost.contains(&LostPart::Catalog) && folder::has_joined(&*self.volume).map_err(io)? {
@@ -225,7 +210,8 @@ impl DataFolder {
         self.settled(read, Result::is_ok)
     }
 
-    /// Beside a running node a file may go, or be half written, while it is read. What is wrong with it then is so again if it is damage.
+    /// Retries `read` while a node is running, because files may be deleted or half written during the read. Real
+    /// damage persists across attempts.
     fn settled<T>(&self, mut read: impl FnMut() -> T, is_well: impl Fn(&T) -> bool) -> T {
         let mut found = read();
         for _ in 1..TRIES {
@@ -239,12 +225,12 @@ impl DataFolder {
     }
 }
 
-/// The regions of a catalog: their names, and the incarnations that write now.
+/// The name and current incarnation of each region in the catalog.
 pub fn regions(catalog: &Catalog) -> BTreeMap<RegionId, (String, Incarnation)> {
     catalog.regions().map(|region| (region.id, (region.name.to_string(), region.incarnation))).collect()
 }
 
-/// The streams of a catalog by name, which has the tenant's before it where that is not the default one.
+/// The name of each stream in the catalog, prefixed with its tenant unless that is the default one.
 pub fn streams(catalog: &Catalog) -> BTreeMap<StreamId, String> {
     let name = |stream: &StreamRow| {
         let tenant = catalog.tenant(stream.tenant).filter(|tenant| tenant.id != TenantId::DEFAULT);
@@ -254,14 +240,14 @@ pub fn streams(catalog: &Catalog) -> BTreeMap<StreamId, String> {
 }
 
 impl Room {
-    /// Also whether all of it can be read.
+    /// Measures the disk usage, and checks that all files are readable.
     fn of(layout: &Layout) -> Result<Self, InspectError> {
         let io = |source| InspectError::Io { path: layout.root.clone(), source };
         let disk = statvfs(&layout.root).map_err(|error| io(error.into()))?;
         let mut raft = bytes(&layout.catalog)?;
         for entry in std::fs::read_dir(&layout.root).map_err(io)? {
             let entry = entry.map_err(io)?;
-            // Each incarnation of the region has one.
+            // Each incarnation of the region has its own placement directory.
             if entry.file_name().to_string_lossy().starts_with("placement") {
                 raft += bytes(&entry.path())?;
             }
@@ -276,7 +262,7 @@ impl Room {
     }
 }
 
-/// How many bytes the files of a folder have; none, where it is not there.
+/// Total size of the files under `path`, or 0 if it does not exist.
 fn bytes(path: &Path) -> Result<u64, InspectError> {
     let Ok(found) = path.symlink_metadata() else { return Ok(0) };
     if let Some(error) = refused(path) {
@@ -293,14 +279,14 @@ fn bytes(path: &Path) -> Result<u64, InspectError> {
     Ok(sum)
 }
 
-/// Whether this user may not read it.
+/// Returns an error if the current user may not read `path`.
 fn refused(path: &Path) -> Option<InspectError> {
     let needed = if path.is_dir() { AccessFlags::R_OK | AccessFlags::X_OK } else { AccessFlags::R_OK };
     matches!(access(path, needed), Err(nix::errno::Errno::EACCES))
         .then(|| InspectError::Denied(path.to_owned()))
 }
 
-/// What a folder without a volume is.
+/// Chooses the error that best describes a directory without a volume.
 fn what_else(root: &Path) -> InspectError {
     let names: Vec<String> = std::fs::read_dir(root)
         .into_iter()
@@ -317,7 +303,7 @@ fn what_else(root: &Path) -> InspectError {
     if !nodes.is_empty() {
         return InspectError::SeveralNodes { folder: root.to_owned(), nodes };
     }
-    // What a new file system has by itself.
+    // A new file system contains only `lost+found`.
     let is_empty = names.iter().all(|name| name == "lost+found");
     if is_empty || folder::is_of_node(root) {
         return without_volume(root);
@@ -325,7 +311,7 @@ fn what_else(root: &Path) -> InspectError {
     InspectError::Other(root.to_owned())
 }
 
-/// Why there is nothing to look at in a node's folder that has no volume: it never had one, or has lost it.
+/// The error for a node's directory without a volume, which distinguishes an unformatted directory from a lost volume.
 fn without_volume(root: &Path) -> InspectError {
     let folder = root.to_owned();
     match folder::parts_beside_volume(root) {
@@ -345,19 +331,19 @@ fn holder(root: &Path) -> Result<Option<String>, InspectError> {
     })
 }
 
-/// A node that runs may be about to write what seems to be damaged.
+/// Whether the last file is damaged. On a running node, this may just be a write in progress.
 fn is_damaged_at_end(volume: &StoredVolume) -> bool {
     let last = volume.contents.files.last().map(|file| file.number);
     volume.all.damage.iter().any(|damage| Some(damage.file) == last)
 }
 
-/// What the node's region writes as, and in how many shards.
+/// The current origin and shard count of the node's region.
 fn home(catalog: &Catalog, identity: &DiskIdentity) -> Option<(Origin, u16)> {
     let region = catalog.region(catalog.node(identity.node)?.region)?;
     Some((region.origin(), region.shards))
 }
 
-/// As a start does it: each shard that is written here, or of which anything is known.
+/// Computes how startup would open each local shard and each shard known to the volume or index.
 fn openings(
     volume: &StoredVolume,
     index: &StoredIndex,

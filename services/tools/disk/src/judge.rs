@@ -1,4 +1,5 @@
-//! What is wrong with a node's disk, what a start would make of it, and what to do. Pure.
+//! Diagnoses a node's disk: the problems found, whether the node can start, and the recommended action. Performs no
+//! I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,51 +24,51 @@ const DAMAGE: &str = "docs/operate/failures.md#data-is-damaged";
 const FULL_DISK: &str = "docs/operate/failures.md#a-disk-is-full";
 const FORMATS: &str = "docs/operate/upgrading.md#formats-on-disk";
 
-/// As wide as the longest word in front.
+/// Width of the verdict column, which fits the longest label.
 const MARGIN: usize = 9;
-/// So many of one kind are printed for people.
+/// Maximum number of findings with the same advice in the text output.
 const MOST: usize = 10;
-/// What a start needs to write before it is ready.
+/// Free space that a node needs for its writes during startup.
 const ROOM_TO_START: u64 = 32 << 20;
 
-/// How bad it is.
+/// Severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Verdict {
-    /// Worth knowing.
+    /// For information only.
     Ok,
-    /// Somebody should look after it.
+    /// An operator should investigate.
     Warning,
-    /// The node starts, and misses something until others have repaired it.
+    /// The node starts, but lacks some data until it is repaired from other replicas.
     Problem,
-    /// The node does not start.
+    /// The node cannot start.
     Refused,
 }
 
-/// One thing that was found.
+/// One result of the disk check.
 #[derive(Debug, Serialize)]
 struct Finding {
     verdict: Verdict,
     found: String,
-    /// Empty: nothing, or what was found says it.
+    /// Recommended action. Empty if none is needed or the message already includes it.
     advice: &'static str,
-    /// Where the manual tells more.
+    /// Link to the relevant section of the manual.
     manual: Option<&'static str>,
 }
 
-/// All of them, and what they come to.
+/// All findings for a disk, and the overall verdict.
 #[derive(Debug, Serialize)]
 pub struct Report {
     node: u32,
-    /// Who has the folder now.
+    /// The process that currently holds the data directory, if any.
     running: Option<String>,
-    /// Whether a start goes on with this disk; null: that cannot be told while its node runs.
+    /// Whether the node can start with this disk. `None` if that cannot be determined while the node is running.
     starts: Option<bool>,
     verdict: Verdict,
     findings: Vec<Finding>,
 }
 
-/// Judges a disk.
+/// Diagnoses the disk of a stopped node.
 pub fn judge(folder: &DataFolder, parts: &Parts, config: Option<&NodeConfig>, names: &Names) -> Report {
     let mut findings = Findings::default();
     findings.of_folder(folder, config);
@@ -96,7 +97,7 @@ pub fn judge(folder: &DataFolder, parts: &Parts, config: Option<&NodeConfig>, na
     findings.report(folder)
 }
 
-/// Judges the disk of a node that runs, by what it has finished writing.
+/// Diagnoses the disk of a running node, from its completed writes only.
 pub fn beside_node(
     folder: &DataFolder,
     finished: &Result<Finished, VolumeError>,
@@ -190,7 +191,7 @@ impl Findings {
 
     fn report(self, folder: &DataFolder) -> Report {
         let mut findings = self.0;
-        // Those of one verdict stay in their order.
+        // The sort is stable, so findings with the same verdict keep their order.
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
         let verdict = findings.first().map_or(Verdict::Ok, |worst| worst.verdict);
         let running = folder.holder.clone();
@@ -295,15 +296,15 @@ impl Findings {
 }
 
 impl Report {
-    /// Whether nothing is wrong.
+    /// Returns whether there are no findings worse than a warning.
     pub fn is_well(&self) -> bool {
         self.verdict < Verdict::Problem
     }
 
-    /// For people.
+    /// Formats the report as text.
     pub fn page(&self) -> Page {
         let mut page = Page::default();
-        // What is to be done about several is said once.
+        // Print advice that applies to several findings only once.
         let same = |one: &Finding, next: &Finding| {
             (one.verdict, one.advice, one.manual) == (next.verdict, next.advice, next.manual)
         };
@@ -337,7 +338,7 @@ impl Report {
     }
 }
 
-/// Rounds that are lost because their file is: nothing is wrong with the files around it.
+/// Describes rounds that are lost because their files are missing, as opposed to damage in the neighbouring files.
 fn missing(volume: &StoredVolume, damage: &Damage) -> Option<String> {
     let DamageKind::Rounds { first, last } = damage.what else { return None };
     let files = volume.contents.missing(first, last);
@@ -353,7 +354,7 @@ fn named_files(files: &[RangeInclusive<u64>]) -> String {
     format!("{} {numbers} of the volume", if is_one { "file" } else { "files" })
 }
 
-/// `3 to 7`, or `3`.
+/// Formats a range as `3 to 7`, or as `3` if it has one element.
 fn span<T: PartialEq + fmt::Display>(first: T, last: T) -> String {
     if first == last { first.to_string() } else { format!("{first} to {last}") }
 }

@@ -1,7 +1,7 @@
-//! `meridian disk`: what lies on the disk of a node that does not start, and whether it is whole.
+//! Implements `meridian disk`, which inspects and checks a node's data directory, typically when the node does not
+//! start.
 //!
-//! Flows in: a data folder, whoever has it. Flows out: what is in it for `inspect`, findings with what to do for `check`. Must never change
-//! anything in the folder, and needs no node.
+//! The commands never modify the directory and do not need a running node.
 
 mod entries;
 pub mod inspect;
@@ -33,7 +33,7 @@ pub enum Command {
     Check(Check),
 }
 
-/// `disk inspect`.
+/// Arguments for `disk inspect`.
 #[derive(Debug, Args)]
 pub struct Inspect {
     #[command(flatten)]
@@ -45,7 +45,7 @@ pub struct Inspect {
     json: bool,
 }
 
-/// `disk check`.
+/// Arguments for `disk check`.
 #[derive(Debug, Args)]
 pub struct Check {
     #[command(flatten)]
@@ -55,7 +55,7 @@ pub struct Check {
     json: bool,
 }
 
-/// Which disk.
+/// Options that select the data directory.
 #[derive(Debug, Args)]
 struct Folder {
     /// The node's data directory. Default: the directory set in the configuration file.
@@ -67,7 +67,7 @@ struct Folder {
 }
 
 impl Folder {
-    /// The folder, and the configuration that names it.
+    /// Opens the data directory. Also returns the configuration, if one was used to locate it.
     fn open(&self) -> Result<(DataFolder, Option<NodeConfig>), Failure> {
         let config = match &self.data {
             Some(_) => None,
@@ -96,7 +96,6 @@ impl From<InspectError> for Failure {
     }
 }
 
-/// Runs the command.
 pub fn run(command: &Command) -> Outcome {
     match command {
         Command::Inspect(args) => inspect(args),
@@ -120,7 +119,7 @@ fn inspect(args: &Inspect) -> Outcome {
     } else {
         output::text(overview::page(&folder, &parts, &names).text())?;
     }
-    // What is wrong with the other parts stands in their places.
+    // Errors in the other parts are already shown in their sections of the output.
     parts.volume.map(|_| Exit::Ok).map_err(|error| {
         let advice = match folder.holder {
             Some(_) => ". The running node may have just deleted the file; try again, or stop the node first",
@@ -133,7 +132,7 @@ fn inspect(args: &Inspect) -> Outcome {
 fn check(args: &Check) -> Outcome {
     let (mut folder, config) = args.folder.open()?;
     let parts = if folder.holder.is_none() { Some(read(&mut folder)?) } else { None };
-    // Its node may have been started meanwhile: then what was found may be what it was writing.
+    // The node may have started during the read. In that case apparent damage may be a write in progress.
     let report = match (parts, &folder.holder) {
         (Some(parts), None) => {
             let names = Names::new(&parts.catalog, config.as_ref());
@@ -157,7 +156,7 @@ fn finished(folder: &DataFolder) -> Result<Finished, VolumeError> {
     telling(folder.room.volume, |told| Finished::read(folder.volume(), told))
 }
 
-/// Says how far a reading of so many bytes is.
+/// Runs `read` while showing its progress towards `total_bytes`.
 fn telling<T>(of: u64, read: impl FnOnce(&dyn Fn(u64)) -> T) -> T {
     let (reading, bytes) = (Reading::new(), Cell::new(0));
     let found = read(&|read| {

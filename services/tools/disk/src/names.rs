@@ -1,4 +1,5 @@
-//! What shards and streams are called: by the catalog on the disk, or by the node's configuration, or else by numbers.
+//! Resolves display names for shards and streams from the catalog on disk or the node's configuration, and falls back
+//! to numeric IDs.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +10,16 @@ use meridian_types::{Incarnation, Origin, RegionId, ShardId, StreamId, writer_na
 
 use crate::inspect::{Catalog, StoreError, StoredGroup, regions, streams};
 
-/// See the module.
+/// Region and stream names found on a node's disk.
 #[derive(Debug, Default)]
 pub struct Names {
-    /// With the incarnation that writes now.
+    /// Name and current incarnation of each region.
     regions: BTreeMap<RegionId, (String, Incarnation)>,
     streams: BTreeMap<StreamId, String>,
 }
 
 impl Names {
-    /// The catalog's words go before those of the configuration.
+    /// Names in the catalog take precedence over those in the configuration.
     pub fn new(
         catalog: &Result<Option<StoredGroup<Catalog>>, StoreError>,
         config: Option<&NodeConfig>,
@@ -35,23 +36,23 @@ impl Names {
         names
     }
 
-    /// `us`, or `us@1` where it was restored since.
+    /// Formats an origin as `us`, or as `us@1` if the region has been restored since.
     pub fn origin(&self, origin: Origin) -> String {
         let known = self.regions.get(&origin.region);
         known.map_or_else(|| origin.to_string(), |(name, now)| writer_name(name, origin.incarnation, *now))
     }
 
-    /// `us/3`
+    /// Formats a shard as `us/3`.
     pub fn shard(&self, shard: ShardId) -> String {
         format!("{}/{}", self.origin(shard.origin), shard.no)
     }
 
-    /// `orders (7)`, or `7`.
+    /// Formats a stream as `orders (7)`, or as `7` if its name is unknown.
     pub fn stream(&self, stream: StreamId) -> String {
         self.streams.get(&stream).map_or_else(|| stream.to_string(), |name| format!("{name} ({stream})"))
     }
 
-    /// The shard that is meant, as it is printed or as logs have it.
+    /// Parses a shard in display form (`us/3`) or log form (`r1.1/3`).
     pub fn find(&self, text: &str) -> Result<ShardId, Failure> {
         if let Ok(shard) = text.parse() {
             return Ok(shard);

@@ -1,4 +1,4 @@
-//! What lies on a node's disk, at a glance.
+//! Formats a summary of a node's disk for `disk inspect`: files, shards, lanes and Raft logs.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::names::Names;
 use crate::inspect::{DataFolder, FileContents, LaneContents, Parts, StoreError, StoredGroup, StoredVolume};
 
-/// A file of the volume.
+/// Summary of one volume file.
 #[derive(Debug, Serialize)]
 struct FileRow {
     file: u64,
@@ -25,11 +25,11 @@ struct FileRow {
     bytes: u64,
 }
 
-/// What the volume has of a shard, and the index of it.
+/// The state of one shard in the volume and the index.
 #[derive(Debug, Serialize)]
 struct ShardRow {
     shard: String,
-    /// Null: no frame of it stands.
+    /// Sequence number of the first frame. `None` if the shard has no frames.
     first: Option<Seq>,
     last: Option<Seq>,
     last_ms: Option<u64>,
@@ -40,11 +40,11 @@ struct ShardRow {
     truncations: u64,
     frames: u64,
     bytes: u64,
-    /// From where on the next start has it in doubt.
+    /// First frame that the node will treat as possibly missing at its next start.
     doubt: Option<Seq>,
 }
 
-/// What the volume has of a lane, and the index of it.
+/// The state of one lane in the volume and the index.
 #[derive(Debug, Serialize)]
 struct LaneRow {
     stream: u64,
@@ -57,7 +57,7 @@ struct LaneRow {
     indexed: Offset,
 }
 
-/// A Raft group's log.
+/// Summary of a Raft group's log.
 #[derive(Debug, Serialize)]
 struct GroupRow {
     term: u64,
@@ -126,14 +126,14 @@ fn group<M>(group: &StoredGroup<M>) -> GroupRow {
     GroupRow { term, entries, purged, applied }
 }
 
-/// Where the node is, as the catalog says.
+/// Returns the node's region according to the catalog.
 fn region(folder: &DataFolder, parts: &Parts) -> Option<String> {
     let catalog = &parts.catalog.as_ref().ok()?.as_ref()?.machine;
     let region = catalog.region(catalog.node(folder.identity.node)?.region)?;
     Some(region.name.to_string())
 }
 
-/// For programs. What cannot be read is an object with the reason.
+/// Returns the summary as JSON. An unreadable part becomes an object with an `error` field.
 pub fn json(folder: &DataFolder, parts: &Parts, names: &Names) -> Value {
     fn or_why(value: Result<Value, String>) -> Value {
         value.unwrap_or_else(|why| json!({ "error": why }))
@@ -166,7 +166,7 @@ pub fn json(folder: &DataFolder, parts: &Parts, names: &Names) -> Value {
     })
 }
 
-/// For people.
+/// Formats the summary as text.
 pub fn page(folder: &DataFolder, parts: &Parts, names: &Names) -> Page {
     let mut page = Page::default();
     let (identity, room) = (&folder.identity, &folder.room);
@@ -223,7 +223,7 @@ fn group_line<M>(found: &Result<Option<StoredGroup<M>>, StoreError>) -> String {
     }
 }
 
-/// `3..7`, `3`, or `-`.
+/// Formats a range as `3..7`, a single value as `3`, and an empty range as `-`.
 fn span<T: PartialEq + std::fmt::Display>(first: Option<T>, last: Option<T>) -> String {
     match (first, last) {
         (Some(first), Some(last)) if first == last => first.to_string(),

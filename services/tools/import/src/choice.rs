@@ -1,4 +1,4 @@
-//! Which topics and groups are copied, and what their streams are called. Pure.
+//! Selects the topics and groups to import, and maps topics to stream names.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::str::FromStr;
 use meridian_types::StreamName;
 use regex_lite::Regex;
 
-/// A regular expression for whole names, as Kafka's tools take it.
+/// A regular expression that must match a whole name, as in Kafka's tools.
 #[derive(Clone, Debug)]
 pub struct Pattern(Regex, String);
 
@@ -21,22 +21,22 @@ impl FromStr for Pattern {
     }
 }
 
-/// What is copied.
+/// The topics and groups to import.
 #[derive(Clone, Debug, Default)]
 pub struct Choice {
-    /// These topics, which must be there.
+    /// Topics selected by name, which must exist.
     pub topics: Vec<String>,
-    /// And those that match. With neither: all.
+    /// Patterns that select further topics. If this and `topics` are empty, all topics are selected.
     pub include: Vec<Pattern>,
-    /// But not those that match this, unless they are named.
+    /// Patterns that exclude topics, except those listed in `topics`.
     pub exclude: Vec<Pattern>,
-    /// The streams of topics, where they are called otherwise.
+    /// The stream name of each topic that is renamed.
     pub renames: BTreeMap<String, StreamName>,
-    /// The groups that match; none: all.
+    /// Patterns that select groups. If empty, all groups are selected.
     pub groups: Vec<Pattern>,
-    /// No group at all.
+    /// If set, no groups are imported.
     pub no_groups: bool,
-    /// The groups that match are created as global groups.
+    /// Groups that match these patterns are created as global groups.
     pub global_groups: Vec<Pattern>,
 }
 
@@ -55,7 +55,8 @@ impl Choice {
         matches(&self.global_groups, group)
     }
 
-    /// A remark for each pattern that does nothing, as a mistyped one. `groups`: those that have read the `chosen` topics.
+    /// Returns a warning for each pattern that matches nothing, which is probably a typo. `groups` are the groups that
+    /// have read the `selected` topics.
     pub(crate) fn idle(&self, all: &[&str], chosen: &[&str], groups: &[&str]) -> Vec<String> {
         let mut remarks = Vec::new();
         for (option, patterns, names, what) in [
@@ -70,7 +71,7 @@ impl Choice {
         remarks
     }
 
-    /// What a topic's stream is called, or why it can have none.
+    /// Returns the stream name for a topic, or the reason why it has no valid one.
     pub(crate) fn stream(&self, topic: &str) -> Result<StreamName, String> {
         match self.renames.get(topic) {
             Some(name) => Ok(name.clone()),
@@ -84,7 +85,7 @@ fn matches(patterns: &[Pattern], name: &str) -> bool {
     patterns.iter().any(|pattern| pattern.0.is_match(name))
 }
 
-/// What brokers and MirrorMaker keep for themselves without saying so.
+/// Returns whether a topic belongs to the brokers or MirrorMaker, although it is not flagged as internal.
 fn is_of_a_tool(name: &str) -> bool {
     name.starts_with("__") || name.starts_with("_confluent") || name.ends_with(".internal")
 }

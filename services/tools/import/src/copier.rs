@@ -1,4 +1,4 @@
-//! One task for each broker: it reads the partitions that this broker leads, and has them stored.
+//! The per-broker task, which fetches the partitions that the broker leads and stores their events.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use crate::kafka::Read;
 use crate::partition::{PartitionCopy, Shared};
 use crate::{AT_ONCE, ImportError};
 
-/// After something could not be read, or with nothing to read.
+/// The delay after a failed fetch, or when the broker leads no partition.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// All copies, those of a topic in a row.
+/// The copiers of all partitions, with those of one topic adjacent.
 pub(crate) type Copies = Vec<Arc<PartitionCopy>>;
 
-/// Ends only with what cannot be mended by trying again.
+/// Copies from one broker until a non-retryable error occurs, and returns that error.
 pub(crate) async fn copy_from(
     shared: Arc<Shared>,
     broker: BrokerId,
@@ -27,7 +27,7 @@ pub(crate) async fn copy_from(
     loop {
         let mut led: Copies =
             all.borrow().iter().filter(|copy| copy.state().leader == Some(broker)).cloned().collect();
-        // Each is the first in its turn, which gets its batch however large that is.
+        // Rotate the order, because only the first partition gets its batch regardless of size.
         turn = turn.wrapping_add(1);
         let first = turn.checked_rem(led.len()).unwrap_or_default();
         led.rotate_left(first);
@@ -39,7 +39,7 @@ pub(crate) async fn copy_from(
     }
 }
 
-/// False: no hurry with the next.
+/// Fetches once and stores the results. Returns `false` if the caller should back off.
 async fn round(shared: &Shared, broker: BrokerId, led: &Copies) -> Result<bool, ImportError> {
     if led.is_empty() {
         return Ok(false);

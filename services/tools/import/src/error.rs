@@ -1,39 +1,39 @@
-//! Why an import does not begin, or ends.
+//! The error type of an import.
 
 use meridian_sdk::{ConsumeError, PublishError, Reason, SdkError};
 
-/// What went wrong, and what to do.
+/// An import error, with a message that says how to fix it.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// What was given is of no use.
+    /// The arguments or configuration are invalid.
     #[error("{0}")]
     Input(String),
-    /// A topic was named that Kafka does not show.
+    /// A requested topic is not visible in Kafka.
     #[error("topic {name} does not exist in Kafka")]
     NoTopic {
-        /// As it was named.
+        /// The requested topic.
         name: String,
-        /// Those that it shows.
+        /// The topics that are visible.
         there: Vec<String>,
     },
-    /// Kafka says no, or going on would do harm.
+    /// Kafka rejected a request, or continuing would be unsafe.
     #[error("{0}")]
     Refused(String),
-    /// Kafka does not answer, or cannot now: another try may work.
+    /// Kafka is unreachable or temporarily unavailable, so a retry may succeed.
     #[error("{0}")]
     Unreachable(String),
-    /// A call of the bus.
+    /// A call to Meridian failed.
     #[error(transparent)]
     Client(#[from] SdkError),
-    /// Reading from it.
+    /// Reading from Meridian failed.
     #[error(transparent)]
     Consume(#[from] ConsumeError),
-    /// Publishing to it.
+    /// Publishing to Meridian failed.
     #[error(transparent)]
     Publish(#[from] PublishError),
 }
 
-/// The answer, or none where the bus says that there is no such thing.
+/// Converts a rejection with the reason `absent` into `Ok(None)`.
 pub(crate) fn unless<T>(absent: Reason, answer: Result<T, SdkError>) -> Result<Option<T>, SdkError> {
     match answer {
         Err(SdkError::Refused(error)) if error.reason == absent => Ok(None),

@@ -1,4 +1,5 @@
-//! The positions of Kafka's groups, in the bus's groups of their names. Must never move one that has begun to read here.
+//! Copies the positions of Kafka's consumer groups to the Meridian groups of the same names. A group that has started
+//! to read from Meridian is never moved.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -15,72 +16,73 @@ use crate::notes::{NotedGroup, Says};
 use crate::offset_map::KafkaOffset;
 use crate::partition::{PartitionCopy, Shared};
 
-/// A group with members in Kafka cannot switch yet, and each time that it is put takes two notes.
+/// The minimum time between position updates of a group that has members in Kafka. Such a group cannot switch yet, and
+/// each update writes two journal entries.
 const FOLLOW_EVERY: Duration = Duration::from_secs(10);
 
-/// How a group stands.
+/// The migration status of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupRow {
-    /// Its id in Kafka.
+    /// The group's id in Kafka.
     pub group: String,
-    /// Whether it can switch.
+    /// Whether the group can switch to Meridian.
     pub state: GroupState,
-    /// In Kafka.
+    /// Whether the group has members in Kafka.
     pub has_members: bool,
 }
 
 impl GroupRow {
-    /// Whether it is known to need the topics in Kafka still.
+    /// Returns whether the group is known to still need the topics in Kafka.
     pub(crate) fn holds_publishers(&self) -> bool {
         self.state == GroupState::Waits || (self.has_members && self.state != GroupState::Unknown)
     }
 }
 
-/// Whether a group can switch.
+/// Whether a group can switch to Meridian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupState {
-    /// It has members in Kafka.
+    /// The group has members in Kafka.
     InKafka,
-    /// It has none, and has read what is not copied yet.
+    /// The group has no members, but has read events that are not copied yet.
     Waits,
-    /// It has none, and goes on here with the same event.
+    /// The group has no members, and would resume on Meridian at the same event.
     Ready,
-    /// It reads here, or has: its positions are its own.
+    /// The group reads or has read from Meridian, so its positions are no longer updated.
     Moved,
-    /// It has members in Kafka and reads here too.
+    /// The group has members in Kafka and also reads from Meridian.
     InBoth,
-    /// Its id is too long for a name of the bus, or that name is the id of another group.
+    /// The id is too long for a Meridian name, or its escaped name is another group's id.
     BadName,
-    /// A work queue has its name here.
+    /// A Meridian work queue has the group's name.
     Queue,
-    /// It has members in Kafka and no position, so that it is not known what it reads.
+    /// The group has members in Kafka but no committed offsets, so its topics are unknown.
     Unknown,
 }
 
-/// A group's positions in a stream, each with its note.
+/// A group's offset and commit metadata in each lane of a stream.
 type Positions = BTreeMap<Lane, (Offset, String)>;
-/// A stream's name, and a group's.
+/// A stream name and a group name.
 type Key = (String, String);
-/// Where the lanes of a stream begin, as far as they are kept.
+/// The earliest retained offset of each lane of a stream.
 type Starts = HashMap<Lane, Offset>;
 
-/// What this run knows of the bus's groups.
+/// This run's state for synchronising group positions.
 #[derive(Default)]
 pub(crate) struct Groups {
-    /// What it has set last, and when.
+    /// The positions last set for each group, and when.
     set: HashMap<Key, (Instant, Positions)>,
-    /// Those that were seen with members. They stay as they are also while these restart.
+    /// Groups that were seen with members on Meridian. They are left alone even while those members restart.
     used: HashSet<Key>,
-    /// Those of which the notes say that they have moved.
+    /// Groups that the journal records as switched to Meridian.
     moved: HashSet<Key>,
-    /// By stream, and when that was asked.
+    /// The cached lane starts of each stream, and when they were fetched.
     starts: HashMap<String, (Instant, Starts)>,
-    /// Those that were named for being behind that.
+    /// Groups that were already reported for being behind the retained events.
     behind: HashSet<Key>,
 }
 
 impl Groups {
-    /// Brings the positions up to date, in the partitions that are copied: each with its end in Kafka.
+    /// Updates the groups' positions. `copiers` has each imported partition with its end offset in Kafka.
     pub async fn copy(
         &mut self,
         shared: &Shared,
@@ -92,13 +94,14 @@ impl Groups {
         let listed =
             listed.map(|of| ((of.stream.unwrap_or_default().stream, of.group), (of.members, of.is_queue)));
         let here: HashMap<Key, (u32, bool)> = listed.collect();
-        // One that was deleted here is copied again.
+        // A group that was deleted on Meridian is imported again.
         self.set.retain(|key, _| here.contains_key(key));
         self.used.retain(|key| here.contains_key(key));
         self.moved.retain(|key| here.contains_key(key));
         self.used.extend(here.iter().filter(|(_, (members, _))| *members > 0).map(|(key, _)| key.clone()));
 
-        // Behind events of others a group stays where it is however it reads on in Kafka, so that retention comes nearer.
+        // Do not cache the starts of streams with other publishers. A group's position there stops advancing, so
+        // retention catches up with it.
         let mixed = copies.values().filter(|(copy, _)| copy.state().tail.mixed_from.is_some());
         let mixed: HashSet<&str> = mixed.map(|(copy, _)| copy.stream.as_str()).collect();
         self.starts.retain(|stream, (at, _)| at.elapsed() < FOLLOW_EVERY && !mixed.contains(stream.as_str()));
@@ -168,7 +171,7 @@ impl Groups {
         Ok(&self.starts[stream].1)
     }
 
-    /// False: it reads here.
+    /// Sets a group's positions in one stream. Returns `false` if the group already reads from Meridian.
     async fn set(
         &mut self,
         shared: &Shared,
@@ -195,7 +198,7 @@ impl Groups {
             None => admin.create_group(stream, group, StartFrom::Start, scope).await?,
         };
         if let Some(scope) = scope.filter(|_| here.scope() != v1::GroupScope::Global) {
-            // An earlier run created it without `--global-groups`.
+            // An earlier run created the group without `--global-groups`.
             admin.set_group_scope(stream, group, scope).await?;
         }
         let (target, created_ms) = ((stream, first.stream), here.created_ms);
@@ -219,7 +222,8 @@ impl Groups {
             self.moved.insert(key);
             return Ok(false);
         }
-        // Whenever this run ends, the group is at a place that the notes have.
+        // Record both the old and new positions first, so that the journal has the group's position whenever this run
+        // is killed.
         let at: Vec<(Partition, Offset)> =
             wanted.iter().map(|(lane, (next, _))| (lane.partition, *next)).collect();
         let mut both = at.clone();
@@ -239,8 +243,8 @@ impl Groups {
     }
 }
 
-/// Moves positions up to what is kept; whether one was before that. There Kafka's clients would be out of range, and by default go on at the
-/// end: behind events that they have not read.
+/// Advances positions to the earliest retained offsets, and returns whether any changed. Otherwise Kafka clients would
+/// be out of range, and by default skip to the end past unread events.
 fn keep_within(positions: &mut Positions, starts: &Starts) -> bool {
     let mut was_before = false;
     for (lane, (next, _)) in positions {
@@ -251,13 +255,15 @@ fn keep_within(positions: &mut Positions, starts: &Starts) -> bool {
     was_before
 }
 
-/// The name of a group here, by which the Kafka listener finds it too. `ids`: of all groups, of which no two may share their positions.
+/// Returns a group's name on Meridian, which the Kafka listener also uses. `ids` has all group ids, so that no two
+/// groups map to the same name.
 fn name_here(id: &str, ids: &HashSet<String>) -> Option<StreamName> {
     group_ids::name_of(id).ok().filter(|name| name.as_str() == id || !ids.contains(name.as_str()))
 }
 
-/// Whether somebody else has moved a group here: members that came and went unseen, readers that are none, or a reset. Of a partition in
-/// which no import has `put` it, that shows only if it is further here than in Kafka.
+/// Returns whether something other than an import moved the group: unobserved members, a commit without membership, or
+/// a reset. In a partition with no `imported` position, this is detected only if the group is further ahead than in
+/// Kafka.
 fn has_gone_on(here: &[(Lane, Offset)], put: &[(Partition, Offset)], wanted: &Positions) -> bool {
     here.iter().any(|(lane, next)| {
         if put.iter().any(|(partition, _)| *partition == lane.partition) {

@@ -1,5 +1,5 @@
-//! An import under way. Tasks copy; whoever runs it has it look again and again: for leaders, topics and partitions that are new, at the groups,
-//! and how far it is. Dropping it ends it, at any moment and without harm.
+//! A running import. Background tasks copy events, while the caller polls it to follow leaders, add new topics and
+//! partitions, sync groups and get the progress. It is safe to drop at any time.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -24,86 +24,85 @@ use crate::readiness::{Facts, Phase};
 use crate::{AT_ONCE, ImportError};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How much is copied is noted of a partition that is quiet for so long: sooner than retention can empty it.
+/// A partition's copied count is recorded after it has been idle for this long, which is before retention can empty it.
 const REST_AFTER: Duration = Duration::from_secs(30);
-/// So long an import that ends tries to note that of all.
+/// How long a stopping import tries to record the copied counts.
 const END_WITHIN: Duration = Duration::from_secs(5);
 
-/// How far an import is.
+/// The progress of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// Who can switch.
+    /// The migration phase, which says which clients can switch.
     pub phase: Phase,
-    /// All that Kafka had committed when the import began is here, and so are the positions of the groups.
+    /// Whether all events that Kafka had committed at the start, and the group positions, are copied.
     pub has_caught_up: bool,
-    /// By name.
+    /// The progress of each topic, sorted by name.
     pub topics: Vec<TopicRow>,
-    /// By name.
+    /// The status of each group, sorted by name.
     pub groups: Vec<GroupRow>,
-    /// Topics that came since and cannot be copied, and those that went before all of them was.
+    /// New topics that cannot be imported, and topics that were deleted before they were fully copied.
     pub left_out: Vec<String>,
 }
 
-/// How far a topic is.
+/// The progress of one topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicRow {
-    /// Its name.
     pub topic: String,
-    /// That of its stream.
+    /// The name of the destination stream.
     pub stream: String,
-    /// Events, those of earlier runs too.
+    /// The number of copied events, including those of earlier runs.
     pub copied: u64,
-    /// Offsets that Kafka has and that are not copied: at most so many events.
+    /// The number of Kafka offsets not copied yet, which is an upper bound on the events.
     pub lag: u64,
-    /// Those of them that wait for a transaction to end.
+    /// The part of `lag` that waits for a transaction to end.
     pub undecided: u64,
 }
 
-/// A topic that is copied.
+/// A topic that is being imported.
 struct Taken {
     source: Source,
     copies: Copies,
 }
 
 impl Taken {
-    /// How many offsets before these ends are not copied.
+    /// Counts the offsets before `ends` that are not copied.
     fn missing(&self, ends: &Ends) -> u64 {
         self.copies.iter().filter_map(|copy| Some(copy.state().next.until(*ends.get(&copy.place)?))).sum()
     }
 }
 
-/// Where partitions end.
+/// The end offset of each partition in Kafka.
 type Ends = HashMap<Place, KafkaOffset>;
 
-/// An import under way.
+/// A running import.
 pub struct Import {
     planner: Planner,
     taken: BTreeMap<String, Taken>,
-    /// Topics that Kafka does not show any more.
+    /// Imported topics that are no longer visible in Kafka.
     gone: BTreeSet<String>,
     left_out: BTreeSet<String>,
     groups: Groups,
     copies: watch::Sender<Copies>,
     copiers: JoinSet<ImportError>,
     brokers: BTreeSet<BrokerId>,
-    /// What the copy is to reach next, and when Kafka ended there.
+    /// The stable offsets to reach next, and when they were observed.
     goal: Option<(Instant, Ends)>,
-    /// That time of the last one that it has reached.
+    /// The observation time of the last target that was reached.
     reached: Option<Instant>,
-    /// Since when partitions end where they do.
+    /// The current end offsets, and the time since which they are unchanged.
     ends: (Instant, Ends),
-    /// Where they ended when they were last seen, those of topics that are gone too.
+    /// The last known end offsets, including those of deleted topics.
     last_ends: Ends,
-    /// When the next look is due, and when the last one worked.
+    /// When the next poll is due. `last_poll_at` is the time of the last successful one.
     due: Instant,
     looked: Instant,
 }
 
 impl Import {
-    /// Makes the streams, and takes them over from whichever run had them.
+    /// Creates the streams, and takes them over from any earlier run.
     ///
     /// # Errors
-    /// [`ImportError`]; nothing is changed if anything is in the way.
+    /// [`ImportError`]. Nothing is changed if any topic has a conflict.
     pub async fn begin(Plan { topics, planner, .. }: Plan) -> Result<Self, ImportError> {
         let in_the_way = topics.iter().filter_map(|plan| match &plan.state {
             State::InTheWay(why) => Some(format!("\ntopic {}: {why}", plan.topic)),
@@ -138,10 +137,10 @@ impl Import {
         })
     }
 
-    /// Copies on for a moment, and says how far it is; or why Kafka does not say so now.
+    /// Waits for the next poll and returns the progress. The inner error says why Kafka is temporarily unavailable.
     ///
     /// # Errors
-    /// [`ImportError`]: it cannot go on.
+    /// [`ImportError`] if the import cannot continue.
     pub async fn next(&mut self) -> Result<Result<Progress, String>, ImportError> {
         tokio::select! {
             biased;
@@ -156,7 +155,7 @@ impl Import {
             Ok(progress) => {
                 self.looked = Instant::now();
                 let troubles = self.copies.borrow().iter().filter_map(|copy| copy.state().trouble).min();
-                // A leader that has moved is no trouble yet.
+                // Ignore brief errors, such as those from a leader change.
                 match troubles.filter(|(since, _)| since.elapsed() > 2 * LOOK_EVERY) {
                     Some(trouble) => trouble,
                     None => return Ok(Ok(progress)),
@@ -174,7 +173,8 @@ impl Import {
         Ok(Err(why))
     }
 
-    /// Ends it, and notes how much is copied. If that fails it is as if it was killed: a later run says so where it matters.
+    /// Stops the import and records the copied counts. A failure to record has the same effect as a kill, and a later
+    /// run reports it if it matters.
     pub async fn end(self) {
         let copies = self.all();
         copies.iter().for_each(|copy| copy.end());
@@ -187,7 +187,7 @@ impl Import {
         self.taken.values().flat_map(|taken| taken.copies.iter().cloned()).collect()
     }
 
-    /// What has happened that the user is to hear of, since this was last asked.
+    /// Takes the messages for the user that have accumulated since the last call.
     pub fn remarks(&self) -> Vec<String> {
         self.planner.remarks()
     }
@@ -196,7 +196,7 @@ impl Import {
         let shared = Arc::clone(&self.planner.shared);
         check_streams(&shared, &self.taken).await?;
         let there = shared.kafka.topics().await?;
-        // First, so that a new topic that is not ready holds up no other.
+        // Update leaders first, so that a new topic that is not ready delays no other.
         self.follow(&there)?;
         if self.take_new(&there).await? {
             self.follow(&there)?;
@@ -205,14 +205,14 @@ impl Import {
         let led: Vec<_> = copies.iter().map(|copy| (copy.place.clone(), copy.state().leader)).collect();
         note_edges(&shared, &copies).await?;
         let now = Instant::now();
-        // In this order, or what comes between the two would seem to wait for a transaction.
+        // Read the ends before the stable offsets, or events that arrive in between would appear uncommitted.
         let ends = shared.kafka.edges(&led, Edge::End).await?;
         let stable = shared.kafka.edges(&led, Edge::Stable).await?;
         self.last_ends.extend(ends.clone());
         if self.ends.1 != ends {
             self.ends = (now, ends.clone());
         }
-        // Before the groups, whose positions are then of all that was reached.
+        // Update the target before syncing groups, so that their positions cover everything that was reached.
         let has_reached = |goal: &Ends| {
             copies.iter().all(|copy| goal.get(&copy.place).is_some_and(|end| *end <= copy.state().next))
         };
@@ -250,7 +250,7 @@ impl Import {
         Ok(Progress { phase: facts.phase(), has_caught_up: self.reached.is_some(), topics, groups, left_out })
     }
 
-    /// Has each partition read from its leader.
+    /// Points each partition at its current leader, and starts a task for each new broker.
     fn follow(&mut self, there: &BTreeMap<String, Topic>) -> Result<(), ImportError> {
         let shared = &self.planner.shared;
         let mut all = Copies::new();
@@ -281,7 +281,7 @@ impl Import {
         Ok(())
     }
 
-    /// Takes topics and partitions that have come. False: there are none.
+    /// Starts importing new topics and partitions. Returns whether there were any.
     async fn take_new(&mut self, there: &BTreeMap<String, Topic>) -> Result<bool, ImportError> {
         let (planner, mut has_more) = (&self.planner, false);
         self.left_out.retain(|name| there.contains_key(name));
@@ -327,7 +327,7 @@ fn of_gone(topic: &str, missing: u64) -> String {
     format!("topic {topic} is no longer visible in Kafka: {rest}")
 }
 
-/// Whether the streams are still those that were copied into: while nothing is stored, nothing else would tell.
+/// Fails if a destination stream was deleted or recreated, which would go unnoticed while no events are stored.
 async fn check_streams(shared: &Shared, taken: &BTreeMap<String, Taken>) -> Result<(), ImportError> {
     let admin = shared.client.admin();
     let listed: BTreeSet<u64> = admin.list_streams().await?.into_iter().map(|row| row.id).collect();
@@ -350,7 +350,7 @@ async fn check_streams(shared: &Shared, taken: &BTreeMap<String, Taken>) -> Resu
     Ok(())
 }
 
-/// Notes where new copies begin, and how far quiet ones are.
+/// Records the start offsets of new partitions, and the copied counts of idle ones.
 async fn note_edges(shared: &Shared, copies: &Copies) -> Result<(), ImportError> {
     let new: Vec<_> = copies.iter().filter(|copy| !copy.has_begun()).collect();
     let led: Vec<_> = new.iter().map(|copy| (copy.place.clone(), copy.state().leader)).collect();
@@ -362,7 +362,7 @@ async fn note_edges(shared: &Shared, copies: &Copies) -> Result<(), ImportError>
     Ok(())
 }
 
-/// Gets a topic's stream ready, and finds out how far the partitions are that this run does not have yet.
+/// Prepares a topic's stream, and opens a copier for each partition that this run does not have yet.
 async fn take(planner: &Planner, plan: &TopicPlan, before: Option<&Taken>) -> Result<Taken, ImportError> {
     let (shared, source) = (&planner.shared, plan.source.clone());
     let id = planner.prepare(plan).await?;

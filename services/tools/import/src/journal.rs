@@ -1,4 +1,5 @@
-//! The stream of the notes: written, and read back. A note counts once it was read, as only then it is known who came before.
+//! Writes and reads the journal stream that holds the import state. An entry takes effect only once it is read back,
+//! because only then is its order relative to other runs known.
 
 use std::time::Duration;
 
@@ -12,10 +13,10 @@ use crate::error::{ImportError, unless};
 use crate::notes::{Book, Note, Says};
 use crate::offset_map::OffsetMap;
 
-/// The stream in which imports note how far they are.
+/// The stream in which imports record their progress.
 pub const NOTES: &str = "_kafka-import";
 
-/// The notes that were made in this region.
+/// The journal entries written in this region.
 pub(crate) struct Journal {
     client: Client,
     patience: Duration,
@@ -31,7 +32,7 @@ struct Reader {
 }
 
 impl Journal {
-    /// Reads what there is. Changes nothing.
+    /// Reads the existing entries without changing anything.
     pub async fn open(client: &Client, patience: Duration) -> Result<Self, ImportError> {
         let options = ConsumerOptions { timeout: patience, ..ConsumerOptions::default() };
         let reader = Reader { consumer: client.consumer(NOTES, options)?, next: Offset::ZERO };
@@ -47,7 +48,7 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Reads what others have noted since.
+    /// Reads the entries that other runs have appended since the last read.
     pub async fn refresh(&self) -> Result<(), ImportError> {
         let Some(latest) = unless(Reason::StreamNotFound, self.client.latest(NOTES).await)? else {
             return Ok(());
@@ -55,10 +56,10 @@ impl Journal {
         self.read(latest.confirmed, latest.cursor.next(latest.confirmed, Partition(0))).await
     }
 
-    /// Notes something.
+    /// Appends an entry and waits until it is read back.
     ///
     /// # Errors
-    /// Also that another run has the stream.
+    /// Also fails if another run has taken over the stream.
     pub async fn note(&self, (name, stream): (&str, StreamId), says: Says) -> Result<(), ImportError> {
         let publisher = self.publisher.get_or_try_init(|| self.publisher()).await?;
         let note = serde_json::to_vec(&Note { run: self.run, stream, says }).map_err(spoiled)?;
@@ -68,7 +69,7 @@ impl Journal {
         self.check_own((name, stream))
     }
 
-    /// Whether this run still has a stream, for all that was read.
+    /// Fails if the entries read so far show that another run owns the stream.
     pub fn check_own(&self, (name, stream): (&str, StreamId)) -> Result<(), ImportError> {
         if self.book().of(stream).is_some_and(|noted| noted.run == self.run) {
             return Ok(());
@@ -82,7 +83,7 @@ impl Journal {
         self.book.lock()
     }
 
-    /// Asks the map of a partition.
+    /// Runs `query` on a partition's offset map.
     pub fn map<T>(&self, stream: StreamId, partition: Partition, ask: impl FnOnce(&OffsetMap) -> T) -> T {
         match self.book().of(stream).and_then(|noted| noted.maps.get(&partition)) {
             Some(map) => ask(map),

@@ -1,21 +1,21 @@
-//! Copies of topics and of the positions of groups from a running Kafka.
+//! Imports topics and consumer group positions from a running Kafka cluster.
 //!
-//! Flows in: what Kafka's brokers give a reader of committed events. Flows out: streams with the same events, groups that go on at the same
-//! event, and word of when one can switch. Must never change anything in Kafka, store an event twice, leave one out unasked, or move a group that
-//! reads here.
+//! It copies committed events into streams, positions groups at the same events, and reports when clients can switch.
+//! It never changes Kafka, stores an event twice, skips one unless told to, or moves a group that already reads from
+//! Meridian.
 //!
-//! Nothing is kept on the machine that runs it:
+//! No state is kept on the machine that runs it:
 //!
-//! | what | where | written |
+//! | state | stored in | written |
 //! | --- | --- | --- |
-//! | which offset each event had in Kafka | [notes](notes) in the stream [`NOTES`] | before the events, and only where offsets have holes |
-//! | how many events of a partition are copied | the [producer and sequence](tail) of its last batch | with the events |
-//! | the same, for when retention has taken that batch | the notes | when the partition is quiet, and when a run ends |
-//! | where a group was put, and that it has moved | the notes | before and after it is put |
-//! | which run copies a stream | the notes: the last to say so | first |
+//! | each event's Kafka offset | [journal entries](journal_entry) in the stream [`JOURNAL_STREAM`] | before the events, and only where offsets have holes |
+//! | a partition's copied event count | the [producer and sequence](tail) of its last batch | with the events |
+//! | that count, in case retention deletes the batch | the journal | when the partition is idle, and when a run ends |
+//! | a group's imported position, and whether it has switched | the journal | before and after the position is set |
+//! | the run that owns a stream | the journal, where the last claim wins | first |
 //!
-//! Events are numbered in each partition as they are copied, and every run sends a number under the same producer and sequence. So the bus
-//! takes it from one of them only, whatever is still under way from a run that was killed.
+//! Events are numbered in each partition as they are copied, and every run sends a given number with the same producer
+//! and sequence. The cluster therefore stores it only once, even if a killed run still has requests in flight.
 
 mod choice;
 mod copier;
@@ -44,5 +44,5 @@ pub use plan::{Plan, State, TopicPlan};
 pub use readiness::Phase;
 pub use settings::Settings;
 
-/// So many calls are under way at once where there is one for each partition, topic or group.
+/// The concurrency limit for calls that are made per partition, topic or group.
 const AT_ONCE: usize = 32;

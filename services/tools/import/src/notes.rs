@@ -1,4 +1,4 @@
-//! What imports note, and what follows from it for whoever reads all of it in its order. Pure.
+//! The entries of the import journal, and the state that results from applying them in order.
 
 use std::collections::HashMap;
 
@@ -8,10 +8,10 @@ use uuid::Uuid;
 
 use crate::offset_map::{OffsetMap, Step};
 
-/// One event of the notes' stream, as JSON. Later releases must read what this one writes.
+/// One event of the journal stream, stored as JSON. Later releases must be able to read it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Note {
-    /// Chosen by each run for itself.
+    /// The random id of the run that wrote the entry.
     pub run: Uuid,
     pub stream: StreamId,
     pub says: Says,
@@ -20,50 +20,51 @@ pub(crate) struct Note {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Says {
-    /// This run copies that topic into the stream. What others note from now on does not count.
+    /// The run claims the stream for this topic. Later entries of other runs are ignored.
     Takes(Source),
-    /// Where the events are that it is about to store.
+    /// The Kafka offsets of the events that the run is about to store.
     Offsets { partition: Partition, steps: Vec<Step> },
-    /// The run before it had stored events of these numbers after all: its last offsets do not count.
+    /// Cancels the last `Offsets` record, because the previous run had already stored events with those numbers.
     Undo { partition: Partition },
-    /// So many events are copied, and no more will be without a note. It counts once retention has taken the batches that say so.
+    /// Exactly `copied` events are copied, and no more will be without a `Stores` record. Used once retention has
+    /// deleted the batches that show the count.
     Rests { partition: Partition, copied: u64 },
-    /// More are about to be.
+    /// More events are about to be stored, so the recorded count is no longer exact.
     Stores { partition: Partition },
-    /// How a group of the stream stands.
+    /// The import state of one of the stream's groups.
     Group { name: String, is: NotedGroup },
 }
 
-/// What the notes know of how many events of a partition are copied.
+/// The journal's count of a partition's copied events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Count {
-    /// At least so many.
+    /// A lower bound on the number of copied events.
     pub copied: u64,
-    /// And no more.
+    /// Whether `copied` is the exact number.
     pub is_exact: bool,
 }
 
-/// What is noted of a group here.
+/// The recorded state of a Meridian group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NotedGroup {
-    /// Tells it from one of its name that was deleted.
+    /// Distinguishes the group from a deleted one with the same name.
     pub created_ms: u64,
-    /// Where an import has put it; while it is being put elsewhere, both.
+    /// The positions that an import set. During an update, both the old and the new ones.
     pub at: Vec<(Partition, Offset)>,
     pub has_moved: bool,
 }
 
-/// A topic, told from any other of its name.
+/// Identifies a Kafka topic, as distinct from any other with the same name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Source {
     pub cluster: String,
     pub topic: String,
-    /// Nil before Kafka 2.8.
+    /// The topic id, which is nil before Kafka 2.8.
     pub id: Uuid,
 }
 
 impl Source {
-    /// Why what was copied from there does not go on with another topic.
+    /// Returns why an import from this topic cannot resume from `current`, or `None` if they are the same topic.
     pub fn differs(&self, now: &Self) -> Option<String> {
         if self.cluster != now.cluster {
             Some(format!("the stream was imported from another Kafka cluster ({})", self.cluster))
@@ -77,7 +78,7 @@ impl Source {
     }
 }
 
-/// What is noted of a stream.
+/// The journal's state for one stream.
 #[derive(Debug)]
 pub(crate) struct Noted {
     pub run: Uuid,
@@ -87,7 +88,7 @@ pub(crate) struct Noted {
     pub groups: HashMap<String, NotedGroup>,
 }
 
-/// What is noted of all.
+/// The journal's state for all streams.
 #[derive(Debug, Default)]
 pub(crate) struct Book(HashMap<StreamId, Noted>);
 
@@ -96,7 +97,7 @@ impl Book {
         self.0.get(&stream)
     }
 
-    /// The streams into which a topic was copied, deleted ones too.
+    /// Returns the streams that a topic was imported into, including deleted ones.
     pub fn copies_of(&self, source: &Source) -> Vec<StreamId> {
         self.0.iter().filter(|(_, noted)| noted.source.differs(source).is_none()).map(|(id, _)| *id).collect()
     }

@@ -1,8 +1,8 @@
-//! Which offset each copied event had in Kafka. Pure.
+//! Maps the number of each copied event to its offset in Kafka.
 //!
 //! ```text
 //! in Kafka   7 8 9 . . 12 13 .  15      holes: compaction, aborted transactions, markers
-//! number     0 1 2     3  4     5       steps: (0, 7) (3, 12) (5, 15)
+//! number     0 1 2     3  4     5       runs: (0, 7) (3, 12) (5, 15)
 //! ```
 
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct KafkaOffset(pub u64);
 
 impl KafkaOffset {
-    /// As the protocol has it; none: it says that there is none.
+    /// Converts a protocol offset. Returns `None` for a negative value, which means no offset.
     pub fn of(offset: i64) -> Option<Self> {
         u64::try_from(offset).ok().map(Self)
     }
@@ -21,13 +21,14 @@ impl KafkaOffset {
         Self(self.0.saturating_add(events))
     }
 
-    /// How far it is behind another.
+    /// Returns how many offsets this is behind `later`, or 0 if it is ahead.
     pub fn until(self, later: Self) -> u64 {
         later.0.saturating_sub(self.0)
     }
 }
 
-/// The event of this number is at this offset, and those after it follow without a hole, up to the next step.
+/// The start of a run of consecutive offsets, as (event number, Kafka offset). The run extends to the start of the next
+/// one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Step(pub u64, pub KafkaOffset);
 
@@ -36,7 +37,7 @@ impl Step {
         self.1.plus(number.saturating_sub(self.0))
     }
 
-    /// Adds it to others, unless they say so already.
+    /// Appends this run, unless the last one already implies it.
     pub fn add_to(self, steps: &mut Vec<Self>) {
         if steps.last().is_none_or(|last| last.offset_of(self.0) != self.1) {
             steps.push(self);
@@ -44,35 +45,36 @@ impl Step {
     }
 }
 
-/// The steps of a partition. They are noted before their events are stored, so the last may be of events that never were.
+/// The offset runs of a partition. They are recorded before their events are stored, so the last ones may describe
+/// events that never were.
 #[derive(Debug, Default)]
 pub(crate) struct OffsetMap {
     steps: Vec<Step>,
-    /// How many steps stayed at the last change, and those that went.
+    /// The number of runs that the last change kept, and the runs that it removed.
     before: Option<(usize, Vec<Step>)>,
 }
 
 impl OffsetMap {
-    /// Where the event of this number is; of the next to be copied: from where to read on.
+    /// Returns the Kafka offset of an event. For the next event to copy, this is where to resume reading.
     pub fn offset_of(&self, number: u64) -> Option<KafkaOffset> {
         self.steps[..self.up_to(number)].last().map(|step| step.offset_of(number))
     }
 
-    /// The number of the first event at this offset or behind it.
+    /// Returns the number of the first event at or after `offset`.
     pub fn number_at(&self, offset: KafkaOffset) -> u64 {
         let (before, after) = self.steps.split_at(self.steps.partition_point(|step| step.1 <= offset));
         let number = before.last().map_or(0, |step| step.0.saturating_add(step.1.until(offset)));
         after.first().map_or(number, |next| number.min(next.0))
     }
 
-    /// Whether it says the same as these steps, from the first of them up to a number.
+    /// Returns whether the map equals `runs` from their start up to event number `last`.
     pub fn agrees(&self, steps: &[Step], last: u64) -> bool {
         let Some((first, rest)) = steps.split_first() else { return true };
         self.offset_of(first.0) == Some(first.1)
             && self.steps.get(self.up_to(first.0)..self.up_to(last)) == Some(rest)
     }
 
-    /// These count, from the first of them on.
+    /// Replaces the map from the start of `runs` onwards.
     pub fn change(&mut self, steps: &[Step]) {
         let Some(first) = steps.first() else { return };
         let kept = self.steps.partition_point(|step| step.0 < first.0);
@@ -80,7 +82,7 @@ impl OffsetMap {
         steps.iter().for_each(|step| step.add_to(&mut self.steps));
     }
 
-    /// Takes the last change back.
+    /// Reverts the last change.
     pub fn undo(&mut self) {
         if let Some((kept, gone)) = self.before.take() {
             self.steps.truncate(kept);
@@ -88,7 +90,7 @@ impl OffsetMap {
         }
     }
 
-    /// How many steps are of this number or a lower one.
+    /// Counts the runs that start at or before `number`.
     fn up_to(&self, number: u64) -> usize {
         self.steps.partition_point(|step| step.0 <= number)
     }
@@ -119,7 +121,7 @@ mod tests {
     fn what_was_never_stored_is_noted_anew_and_that_can_be_taken_back() {
         let mut map = OffsetMap::default();
         map.change(&steps(0, &[0, 1, 5, 9]));
-        // 5 was compacted away since.
+        // Offset 5 has since been compacted away.
         assert!(!map.agrees(&steps(2, &[9, 10]), 3));
         map.change(&steps(2, &[9, 10]));
         assert_eq!(map.steps, steps(0, &[0, 1, 9, 10]));

@@ -1,5 +1,5 @@
-//! The copy of one partition. Flows in: what its leader gives. Flows out: notes, and then the batches that they are of. Must never send an
-//! event under another number than the notes give it.
+//! Copies one partition: records the offsets of fetched events in the journal, and then publishes their batches. An
+//! event is only ever sent under the number that the journal gives it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,25 +21,25 @@ use crate::offset_map::{KafkaOffset, Step};
 use crate::sift::{Fetched, Obstacle, Piece, sift};
 use crate::tail::{self, Session, Tail};
 
-/// What is passed over, where otherwise the import would end.
+/// Problems to skip that would otherwise stop the import.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Skips {
-    /// Events that are larger than the bus takes.
+    /// Skip events that exceed the stream's size limit.
     pub too_large: bool,
-    /// What Kafka has dropped before it was copied.
+    /// Skip events that Kafka deleted before they were copied.
     pub dropped: bool,
-    /// The doubt whether all events that are gone from a stream were copies.
+    /// Assume that all events deleted from a stream had been imported, and not published by others.
     pub only_copies: bool,
 }
 
-/// What all copies work with.
+/// The clients and options shared by all partition copiers.
 pub(crate) struct Shared {
     pub kafka: Kafka,
     pub client: Client,
     pub journal: Journal,
     pub patience: Duration,
     pub skips: Skips,
-    /// What the user has yet to hear.
+    /// Messages that have not been shown to the user yet.
     pub remarks: Mutex<Vec<String>>,
 }
 
@@ -55,31 +55,32 @@ pub(crate) struct PartitionCopy {
     pub topic_id: Uuid,
     pub stream: String,
     pub lane: Lane,
-    /// The largest event that the stream takes.
+    /// The largest event that the stream accepts.
     event_bytes: usize,
     state: Mutex<State>,
-    /// Held while something is stored: a partition's old leader and its new one may both have answered. True once a batch of this run was stored.
+    /// Held while storing, because a partition's old and new leader may both respond. The value is true once this run
+    /// has stored a batch.
     turn: tokio::sync::Mutex<bool>,
 }
 
-/// How a copy stands.
+/// The progress of one partition's copy.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State {
     pub tail: Tail,
-    /// All before it is copied.
+    /// The Kafka offset before which everything is copied.
     pub next: KafkaOffset,
     pub leader: Option<BrokerId>,
-    /// Since when it cannot be read, and why.
+    /// The time since which fetching has failed, and the latest error.
     pub trouble: Option<(Instant, String)>,
-    /// Since when the tail is as it is; none: batches may be under way that it does not count.
+    /// When `tail` last changed, or `None` while batches that it does not count may be in flight.
     settled: Option<Instant>,
-    /// The notes may say that no more is stored.
+    /// True if the journal may hold an exact count, which must be invalidated before more is stored.
     rests: bool,
     has_ended: bool,
 }
 
 impl PartitionCopy {
-    /// Finds out how far it is.
+    /// Creates a copier, and finds out how much of the partition is already copied.
     pub async fn open(
         shared: &Arc<Shared>,
         (place, topic_id): (Place, Uuid),
@@ -113,30 +114,31 @@ impl PartitionCopy {
         self.state.lock().leader = leader;
     }
 
-    /// Whether the notes say where the copy begins: what Kafka drops from there on is missed.
+    /// Returns whether the journal records the copy's start offset. Events that Kafka deletes after that offset count
+    /// as lost.
     pub fn has_begun(&self) -> bool {
         let copied = self.state().tail.copied;
         self.shared.journal.map(self.lane.stream, self.lane.partition, |map| map.offset_of(copied).is_some())
     }
 
-    /// Notes where Kafka's partition begins, also if it has no event.
+    /// Records the Kafka partition's start offset, even if it has no events.
     pub async fn begin(&self, start: KafkaOffset) -> Result<(), ImportError> {
         let _turn = self.turn.lock().await;
         if self.has_begun() { Ok(()) } else { self.pass(start).await }
     }
 
-    /// Has it store nothing but what is under way.
+    /// Stops storing new batches. Those in flight still complete.
     pub fn end(&self) {
         self.state.lock().has_ended = true;
     }
 
-    /// Notes how much is copied, if it has ended or nothing was stored for so long.
+    /// Records the copied count, if nothing was stored for the duration `after`.
     pub async fn rest(&self, after: Duration) -> Result<(), ImportError> {
         let is_due = |state: &State| {
             let is_noted = self.count() == Count { copied: state.tail.copied, is_exact: true };
             !is_noted && state.settled.is_some_and(|since| since.elapsed() >= after)
         };
-        // Only one that has ended waits for what is under way.
+        // Only a stopped copier waits for batches in flight.
         let before = self.state();
         if !before.has_ended && !is_due(&before) {
             return Ok(());
@@ -156,8 +158,8 @@ impl PartitionCopy {
         self.shared.journal.book().count(self.lane.stream, self.lane.partition)
     }
 
-    /// Where a reader goes on here that would go on at this offset in Kafka; where that is not copied yet, at the end. Behind events of others
-    /// it goes on at the first of those: it gets some again, and misses none.
+    /// Translates a reader's Kafka offset into a stream offset, capped at the copied end. It is also capped at the
+    /// first event of another publisher, so the reader may get duplicates but misses nothing.
     pub fn position(&self, next: KafkaOffset) -> Offset {
         let Tail { copied, mixed_from, .. } = self.state().tail;
         let number =
@@ -165,7 +167,7 @@ impl PartitionCopy {
         Offset(number.min(copied).min(mixed_from.map_or(copied, |from| from.0)))
     }
 
-    /// Deals with what came of reading from an offset. False: it cannot be read now.
+    /// Handles the result of a fetch from offset `from`. Returns `false` if the partition is temporarily unreadable.
     pub async fn take(&self, from: KafkaOffset, read: Read) -> Result<bool, ImportError> {
         let mut has_stored = self.turn.lock().await;
         let outcome = match read {
@@ -189,7 +191,7 @@ impl PartitionCopy {
         (&self.stream, self.lane.stream)
     }
 
-    /// Goes on behind what the stream has.
+    /// Resumes after the events that the stream already has.
     async fn look(&self, latest: &Latest, noted: Count) -> Result<(), ImportError> {
         let Shared { client, journal, patience, skips, .. } = &*self.shared;
         let known = (noted, skips.only_copies);
@@ -222,7 +224,8 @@ impl PartitionCopy {
         }
         let mut rest = &sifted.pieces[..];
         while !rest.is_empty() {
-            // The first goes alone: if the run before had something under way, all or nothing of it is stored.
+            // Send the first batch alone, so that it is stored entirely or not at all if the previous run had batches
+            // in flight.
             let now;
             (now, rest) =
                 rest.split_at(rest.len().min(if *has_stored { Client::BATCHES_AT_ONCE } else { 1 }));
@@ -235,7 +238,8 @@ impl PartitionCopy {
         sifted.obstacle.map_or(Ok(()), |obstacle| Err(self.explain(&obstacle, sifted.next)))
     }
 
-    /// Goes on at a later offset. It is noted, or a later run would take what Kafka drops of this for lost events.
+    /// Advances to a later Kafka offset. The skip is recorded, or a later run would report lost events once Kafka
+    /// deletes the range.
     async fn pass(&self, next: KafkaOffset) -> Result<(), ImportError> {
         let copied = self.state().tail.copied;
         self.note(vec![Step(copied, next)], copied).await?;
@@ -243,7 +247,7 @@ impl PartitionCopy {
         Ok(())
     }
 
-    /// False: it was noted already.
+    /// Records offset runs in the journal. Returns `false` if they were already recorded.
     async fn note(&self, steps: Vec<Step>, last: u64) -> Result<bool, ImportError> {
         let (journal, partition) = (&self.shared.journal, self.lane.partition);
         journal.check_own(self.target())?;
@@ -253,7 +257,8 @@ impl PartitionCopy {
         journal.note(self.target(), Says::Offsets { partition, steps }).await.map(|()| true)
     }
 
-    /// Stores batches, behind which reading goes on at `next`. False: another run was first, and the copy goes on behind that.
+    /// Publishes batches, after which reading continues at `next`. Returns `false` if another run stored them first, in
+    /// which case the copy resumes after its events.
     async fn send(&self, pieces: &[Piece], next: KafkaOffset, has_stored: bool) -> Result<bool, ImportError> {
         let Shared { client, journal, .. } = &*self.shared;
         let Tail { copied, mut session, mut mixed_from } = self.state().tail;
@@ -269,7 +274,7 @@ impl PartitionCopy {
             self.state.lock().rests = false;
         }
         let has_noted = self.note(steps, end).await?;
-        // Whatever is stored from now on is too young to be gone.
+        // The count is exact, because anything stored from now on is too recent to have been deleted.
         let known = Count { copied, is_exact: true };
         if session.producer(end).is_none() {
             session = Session(copied);
@@ -295,7 +300,7 @@ impl PartitionCopy {
             let latest = client.latest(&self.stream).await?;
             self.look(&latest, known).await?;
             match refused {
-                // Nothing was stored for so long that the bus has forgotten the producer.
+                // The producer was idle for so long that the cluster has forgotten it.
                 Some(error) if self.state().tail.copied == copied => match error.reason {
                     Reason::ProducerExpired if session != Session(copied) => session = Session(copied),
                     _ => return Err(SdkError::Refused(error).into()),
@@ -332,7 +337,7 @@ impl PartitionCopy {
         Ok(true)
     }
 
-    /// Kafka has no such offset.
+    /// Handles an out-of-range offset by checking whether Kafka deleted or lost events.
     async fn find_range(&self, from: KafkaOffset) -> Result<(), ImportError> {
         let (State { leader, .. }, place) = (self.state(), &self.place);
         let asked = [(place.clone(), leader)];

@@ -1,4 +1,4 @@
-//! What is to become of each topic. Looking changes nothing.
+//! Plans the import of each topic, without changing anything.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,48 +18,48 @@ use crate::notes::Source;
 use crate::partition::{Shared, Skips};
 use crate::settings::Settings;
 
-/// The label that says in which region a stream is copied. Notes cannot: another region's come too late.
+/// The label that names the region in which a stream is being imported. The journal cannot do this, because another
+/// region's entries arrive too late.
 const LABEL: &str = "kafka-import";
 /// The shortest retention that a stream can have.
 const SHORTEST_MS: u64 = 60_000;
-/// `max.message.bytes` where nobody has set it, since Kafka 2.5 and before. A stream takes about that without a label.
+/// The default `max.message.bytes` since Kafka 2.5, and before it. A stream accepts about this size without a label.
 const USUAL_MESSAGE_BYTES: [&str; 2] = ["1048588", "1000012"];
-/// So long it is tried at first to reach the leaders of all partitions.
+/// How long planning retries until all partition leaders are reachable.
 const LED_WITHIN: Duration = Duration::from_secs(5);
-/// So many topics are looked at at once, each over a connection of its own.
+/// The number of topics planned concurrently, each over its own connection.
 const AT_ONCE: usize = 4;
 
-/// What an import would do.
+/// The changes that an import would make.
 pub struct Plan {
-    /// By name.
+    /// The plan for each topic, sorted by name.
     pub topics: Vec<TopicPlan>,
-    /// The groups that have positions in them.
+    /// The groups that have positions in these topics.
     pub groups: Vec<String>,
     pub(crate) planner: Planner,
 }
 
-/// What it would do about a topic.
+/// The changes that an import would make for one topic.
 #[derive(Clone, Debug)]
 pub struct TopicPlan {
-    /// Its name.
     pub topic: String,
-    /// That of its stream.
+    /// The name of the destination stream.
     pub stream: String,
-    /// How many it has.
+    /// The topic's partition count.
     pub partitions: u32,
-    /// How many offsets Kafka has of it: at most so many events.
+    /// The number of offsets in the topic, which is an upper bound on its events.
     pub offsets: u64,
-    /// What there is of its stream.
+    /// The current state of the destination stream.
     pub state: State,
-    /// What the stream is made with, or has.
+    /// The settings that the stream has, or will be created with.
     pub settings: v1::StreamSettings,
     pub(crate) source: Source,
-    /// Of the stream's row, if there is one.
+    /// The version of the stream's settings, or 0 if it does not exist.
     version: u64,
 }
 
 impl TopicPlan {
-    /// What its stream has of a topic's configuration besides retention, in Kafka's words.
+    /// Describes the topic configuration that the stream takes over besides retention, in Kafka's terms.
     pub fn configured(&self) -> Vec<String> {
         let label = |name| self.settings.labels.get(name);
         let largest = label(MESSAGE_BYTES_LABEL).map(|bytes| format!("max.message.bytes={bytes}"));
@@ -70,33 +70,34 @@ impl TopicPlan {
     }
 }
 
-/// What there is of a topic's stream.
+/// The state of a topic's destination stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Nothing.
+    /// The stream does not exist.
     New,
-    /// The stream, and no event.
+    /// The stream exists and has no events.
     Empty,
-    /// What an earlier run has copied.
+    /// An earlier run started importing into the stream.
     Begun,
-    /// Why nothing can be copied there.
+    /// The topic cannot be imported, for the given reason.
     InTheWay(String),
 }
 
-/// Looks at topics, and makes their streams.
+/// Plans topics and creates their streams.
 pub(crate) struct Planner {
     pub shared: Arc<Shared>,
     pub choice: Choice,
-    /// The bus's.
+    /// The id of the Meridian cluster.
     cluster: String,
     region: String,
 }
 
 impl Plan {
-    /// Looks at Kafka and at the bus. `patience`: for how long either may be away once the import runs.
+    /// Inspects Kafka and Meridian to plan the import. `timeout` is how long either may be unreachable once the import
+    /// runs.
     ///
     /// # Errors
-    /// [`ImportError`]; what is in the way of a topic is none yet.
+    /// [`ImportError`]. A topic's conflict is recorded in its plan and is not an error yet.
     pub async fn make(
         settings: Settings,
         choice: Choice,
@@ -129,7 +130,7 @@ impl Plan {
         }
     }
 
-    /// What the user is to hear of it, since this was last asked.
+    /// Takes the messages for the user that have accumulated since the last call.
     pub fn remarks(&self) -> Vec<String> {
         self.planner.remarks()
     }
@@ -183,7 +184,7 @@ impl Planner {
         Ok((topics, groups.into_iter().map(|group| group.name).collect()))
     }
 
-    /// At one topic among all that there are.
+    /// Plans one topic. `kafka_topics` is used to detect stream name collisions.
     pub async fn look(
         &self,
         topic: &Topic,
@@ -215,14 +216,14 @@ impl Planner {
         (plan.settings, plan.version) = (row.settings.unwrap_or_default(), row.version);
         let has_events =
             client.latest(&plan.stream).await?.cursor.lanes().any(|(_, next)| next > Offset::ZERO);
-        // Another run may have begun since the notes were read.
+        // Another run may have started since the journal was read.
         journal.refresh().await?;
         let copied = journal.book().of(StreamId(row.id)).map(|noted| noted.source.clone());
         plan.state = judge(&plan, copied.as_ref(), has_events, &self.region);
         self.unless_copied(plan).await
     }
 
-    /// Looks whether a topic that would begin anew has a stream already.
+    /// Checks whether a topic that would be imported from the start was already imported into another stream.
     async fn unless_copied(&self, mut plan: TopicPlan) -> Result<TopicPlan, ImportError> {
         let copies = self.shared.journal.book().copies_of(&plan.source);
         if copies.is_empty() || !matches!(plan.state, State::New | State::Empty) {
@@ -236,7 +237,7 @@ impl Planner {
         Ok(plan)
     }
 
-    /// What its stream is called, or why it can have none.
+    /// Returns the name of a topic's stream, or the reason why the topic cannot be imported.
     fn stream_of(&self, plan: &TopicPlan, there: &BTreeMap<String, Topic>) -> Result<String, String> {
         let stream = self.choice.stream(&plan.topic)?;
         let is_rival = |other: &&String| {
@@ -253,7 +254,7 @@ impl Planner {
         if name == NOTES {
             return Err(format!("stream {NOTES} is reserved for import state: choose another name"));
         }
-        // The Kafka listener of a region goes by the cluster's id, a dot, and the region.
+        // A region's Kafka listener reports its cluster id as `CLUSTER.REGION`.
         let is_own = plan.source.cluster.split_once('.').is_some_and(|(cluster, _)| cluster == self.cluster);
         if is_own && name == plan.topic {
             return Err("the topic is a stream of the destination cluster, so it cannot be imported; point \
@@ -269,7 +270,7 @@ impl Planner {
         Ok(name)
     }
 
-    /// Makes the stream, or sees that it has enough partitions and is this region's to copy. Its id.
+    /// Creates the stream, or adds the partitions that it needs, and labels it with this region. Returns its id.
     pub async fn prepare(&self, plan: &TopicPlan) -> Result<StreamId, ImportError> {
         let admin = self.shared.client.admin();
         let mut settings = plan.settings.clone();
@@ -291,7 +292,8 @@ impl Planner {
     }
 }
 
-/// Also of those without members: whoever has stopped these is about to start them here.
+/// Returns a warning that lists the share groups. Those without members are included, because they may have been
+/// stopped in order to switch.
 fn of_share_groups(groups: &[Group]) -> Option<String> {
     let names: Vec<&str> = groups.iter().filter(|of| of.is_share).map(|of| of.name.as_str()).collect();
     (!names.is_empty()).then(|| {
@@ -305,8 +307,8 @@ fn of_share_groups(groups: &[Group]) -> Option<String> {
     })
 }
 
-/// What the user is to hear of a topic that was copied into one of `copies`, if that is among the streams still. It goes into a second one only
-/// if that `is_named`: else a `--rename` was forgotten.
+/// Checks whether one of `earlier_streams` still exists. If so, returns a warning when the topic `is_renamed`, and
+/// otherwise an error, because a `--rename` was probably forgotten.
 fn second_copy(
     plan: &TopicPlan,
     copies: &[StreamId],
@@ -329,12 +331,12 @@ fn second_copy(
     }
 }
 
-/// The partitions of a topic, without end.
+/// Returns an endless iterator over a topic's partitions, from 0.
 pub(crate) fn places(topic: &str) -> impl Iterator<Item = Place> {
     (0..).map(move |partition| Place { topic: topic.to_owned(), partition: Partition(partition) })
 }
 
-/// What there is of a stream that exists. `copied`: the topic that this region's notes say it is a copy of.
+/// Classifies an existing stream. `recorded_source` is the topic that this region's journal says it was imported from.
 fn judge(plan: &TopicPlan, copied: Option<&Source>, has_events: bool, region: &str) -> State {
     let TopicPlan { topic, stream, partitions, settings, source, .. } = plan;
     let other_name = format!("delete the stream, or choose another stream with --rename {topic}=NAME");
@@ -363,7 +365,8 @@ fn judge(plan: &TopicPlan, copied: Option<&Source>, has_events: bool, region: &s
     })
 }
 
-/// A stream that takes what a topic takes, and keeps what it keeps. One that is only compacted keeps all.
+/// Derives stream settings with the topic's size limit and retention. A topic that is only compacted gets unlimited
+/// retention.
 fn settings_of(partitions: u32, configs: &Configs) -> v1::StreamSettings {
     let list = configs.get("cleanup.policy");
     let policy = CleanupPolicy::from_list(list);
@@ -465,7 +468,7 @@ mod tests {
     #[test]
     fn nothing_is_copied_to_what_is_something_else() {
         let judged = |partitions, copied: Option<u128>, has_events, region: &str| {
-            // Without a region: a stream that no import has labelled.
+            // An empty region stands for a stream that no import has labelled.
             let labels =
                 (!region.is_empty()).then(|| (LABEL.to_owned(), "us".to_owned())).into_iter().collect();
             let settings = v1::StreamSettings { partitions, labels, ..Default::default() };

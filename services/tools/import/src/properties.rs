@@ -1,12 +1,11 @@
-//! Java's properties files, and the options of a JAAS entry in one. Pure.
+//! Parses Java properties files and the options of a JAAS entry.
 
 use std::collections::BTreeMap;
 use std::str::Chars;
 
-/// Values by their keys.
 pub(crate) type Properties = BTreeMap<String, String>;
 
-/// Reads a file as `java.util.Properties` does, and trims values as Kafka does. The last of a key counts.
+/// Parses a file as `java.util.Properties` does, and trims values as Kafka does. The last value of a key wins.
 pub(crate) fn parse(text: &str) -> Properties {
     let mut properties = Properties::new();
     let mut lines = text.lines().map(str::trim_start);
@@ -31,14 +30,15 @@ pub(crate) fn parse(text: &str) -> Properties {
     properties
 }
 
-/// Whether the next line belongs to it. Blanks behind the backslash are forgiven: nobody sees them.
+/// Returns whether a line continues on the next one. Whitespace after the backslash is tolerated, because it is
+/// invisible.
 fn goes_on(line: &str) -> bool {
     line.trim_end().chars().rev().take_while(|last| *last == '\\').count() % 2 == 1
 }
 
-/// What escapes stand for, up to a character that ends it and is not escaped; and that one.
+/// Unescapes text up to the first unescaped delimiter. Returns the text and that delimiter.
 fn until(rest: &mut Chars<'_>, ends: impl Fn(char) -> bool) -> (String, Option<char>) {
-    // Java counts in UTF-16: two escapes may make one character.
+    // Collect UTF-16 units, because two Java escapes can form one character.
     let mut units = Vec::new();
     let end = loop {
         let next = match rest.next() {
@@ -63,7 +63,7 @@ fn until(rest: &mut Chars<'_>, ends: impl Fn(char) -> bool) -> (String, Option<c
     (String::from_utf16_lossy(&units), end)
 }
 
-/// The options of `…LoginModule required username="ada" password="secret";`.
+/// Parses the options of `…LoginModule required username="ada" password="secret";`.
 pub(crate) fn jaas_options(entry: &str) -> Properties {
     let (mut options, mut rest) = (Properties::new(), entry);
     while let Some((before, after)) = rest.split_once('=') {

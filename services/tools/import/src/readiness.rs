@@ -1,35 +1,35 @@
-//! When one can switch. Pure.
+//! Determines the migration phase, which says when clients can switch from Kafka.
 
 use std::time::Duration;
 
-/// A copy that has all which Kafka had so long ago has caught up: under load it never has everything.
+/// The copy counts as caught up if it has everything that Kafka had this long ago. Under load it never has everything.
 const NEAR: Duration = Duration::from_secs(10);
-/// Topics without a new event for so long have no publisher at work.
+/// Topics without a new event for this long are assumed to have no active publisher.
 const QUIET: Duration = Duration::from_secs(10);
 
-/// How far a move is.
+/// The phase of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The copy is behind.
+    /// The copy is behind Kafka.
     Copying,
-    /// It has caught up, and groups still read in Kafka.
+    /// The copy has caught up, and groups still read from Kafka.
     ReadersCanSwitch,
-    /// No group does any more.
+    /// No group reads from Kafka any more.
     PublishersCanSwitch,
-    /// And nothing comes to Kafka any more, and all of it is here.
+    /// Kafka receives no more events, and all of them are copied.
     Drained,
 }
 
-/// What is known now.
+/// The measurements that determine the phase.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Facts {
-    /// How long ago Kafka had no more than is copied now; none: that was before the import began.
+    /// The age of the newest state of Kafka that is fully copied, or `None` if the copy has never caught up.
     pub behind: Option<Duration>,
-    /// Offsets that are not copied, those of open transactions too.
+    /// The number of offsets not copied, including those of open transactions.
     pub lag: u64,
-    /// For how long no partition has grown.
+    /// The time since any partition last grew.
     pub quiet: Duration,
-    /// A group has members in Kafka, or has read further there than is copied.
+    /// Whether any group has members in Kafka, or has read past the copied events.
     pub has_readers: bool,
 }
 

@@ -1,4 +1,5 @@
-//! How Kafka is reached, from what its own tools are given. Must never let a password into a message.
+//! Reads Kafka connection settings from the options and files that Kafka's own tools take. Error messages never include
+//! a password.
 
 use std::fmt;
 use std::io::Read as _;
@@ -9,10 +10,10 @@ use meridian_tls::{ClientTls, TlsFiles};
 use crate::ImportError;
 use crate::properties::{self, Properties};
 
-/// Where brokers listen unless it is said.
+/// The port used if a broker address has none.
 const PORT: u16 = 9092;
 
-/// How Kafka is reached.
+/// The settings for connecting to Kafka.
 pub struct Settings {
     pub(crate) servers: Vec<Address>,
     pub(crate) tls: Option<ClientTls>,
@@ -20,21 +21,21 @@ pub struct Settings {
     pub(crate) client_id: String,
 }
 
-/// Where a broker listens.
+/// The host and port of a broker.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Address {
     pub host: String,
     pub port: u16,
 }
 
-/// Who signs in, and how.
+/// A SASL mechanism, user name and password.
 pub(crate) struct Login {
     pub mechanism: Mechanism,
     pub user: String,
     pub password: String,
 }
 
-/// Those of SASL that are spoken.
+/// The supported SASL mechanisms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mechanism {
     Plain,
@@ -53,8 +54,8 @@ impl Mechanism {
 }
 
 impl Settings {
-    /// From `--bootstrap-server`, which goes before the file's `bootstrap.servers`, and `--command-config`. Keys are those of Kafka's Java client
-    /// or of librdkafka; those that mean nothing here are passed by.
+    /// Reads `--bootstrap-server`, which overrides the file's `bootstrap.servers`, and `--command-config`. Accepts the
+    /// keys of Kafka's Java client and of librdkafka, and ignores irrelevant ones.
     ///
     /// # Errors
     /// [`ImportError::Input`].
@@ -64,7 +65,7 @@ impl Settings {
         };
         let at = |why: String| ImportError::Input(format!("{}: {why}", file.display()));
         let bytes = std::fs::read(file).map_err(|error| at(format!("cannot read the file: {error}")))?;
-        // What is not Unicode is Latin-1, as for Java.
+        // Fall back to Latin-1, as Java does.
         let text =
             meridian_files::text(&bytes).unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
         Self::of(servers, &properties::parse(&text)).map_err(at)
@@ -104,7 +105,7 @@ impl Settings {
     }
 }
 
-/// The value of the first of these keys that has one.
+/// Returns the first non-empty value among `keys`.
 fn first<'a>(properties: &'a Properties, keys: &[&str]) -> Option<&'a str> {
     keys.iter().filter_map(|key| properties.get(*key)).map(String::as_str).find(|value| !value.is_empty())
 }
@@ -164,7 +165,7 @@ fn tls(properties: &Properties) -> Result<ClientTls, String> {
     ClientTls::read(files).map_err(|error| error.to_string())
 }
 
-/// Whether it begins as JKS or PKCS #12 do.
+/// Returns whether a file starts like a JKS or PKCS #12 store.
 fn is_java_store(file: &Path) -> bool {
     let mut begins = [0; 2];
     let read = std::fs::File::open(file).and_then(|mut file| file.read_exact(&mut begins));
@@ -172,7 +173,7 @@ fn is_java_store(file: &Path) -> bool {
 }
 
 impl Address {
-    /// Also with the name of a listener before it, as Kafka takes it.
+    /// Parses `HOST:PORT`, with an optional listener prefix as in Kafka.
     fn parse(text: &str) -> Result<Self, String> {
         if text.contains('@') {
             return Err(

@@ -1,7 +1,8 @@
-//! From what a broker gives of a partition to batches that the bus takes. Pure.
+//! Converts fetched Kafka batches into batches that Meridian accepts.
 //!
-//! Markers and aborted transactions are left out. A batch keeps its records byte for byte unless it has holes, has the broker's times, is too
-//! large, or is one of several tiny ones in a row: each would wait for a disk by itself.
+//! Markers and aborted transactions are dropped. A batch keeps its records byte for byte unless it has holes, uses log
+//! append time, is too large, or is one of several small ones in a row, each of which would wait for its own disk
+//! write.
 
 use std::collections::HashSet;
 
@@ -14,12 +15,13 @@ use meridian_types::limits::EVENT_BYTES;
 
 use crate::offset_map::{KafkaOffset, Step};
 
-/// Batches below this are joined, in bytes.
+/// Consecutive batches smaller than this are merged.
 const TINY: usize = 4 * 1024;
-/// Batches that are made here end at so many bytes, or events: the steps of those that are sent at once must fit one note.
+/// The size limit of a rebuilt batch. With the event limit below, it ensures that the offset runs of batches sent
+/// together fit in one journal entry.
 const MADE_BYTES: usize = 256 * 1024;
 const MADE_EVENTS: u32 = 4000;
-/// What is read of a batch of Kafka's. Events over the bus's limits are found when they are encoded again.
+/// Lenient limits for decoding Kafka's batches. Events over Meridian's limits are detected when they are re-encoded.
 const READ: Limits = Limits {
     uncompressed_bytes: 256 * 1024 * 1024,
     event_bytes: usize::MAX,
@@ -27,37 +29,37 @@ const READ: Limits = Limits {
     ..Limits::DEFAULT
 };
 
-/// What a broker gave of a partition.
+/// The data that a broker returned for one partition.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fetched {
-    /// Batches; the first may begin before what was asked for, and the last be cut short.
+    /// The record batches. The first may start before the requested offset, and the last may be truncated.
     pub records: Bytes,
-    /// The transactions among them that were aborted: whose, and from where.
+    /// The producer and first offset of each aborted transaction in `records`.
     pub aborted: Vec<(ProducerId, KafkaOffset)>,
 }
 
-/// A batch for the bus.
+/// A batch that is ready to publish to Meridian.
 #[derive(Debug)]
 pub(crate) struct Piece {
     pub batch: Bytes,
     pub events: u32,
-    /// Where they were, numbered from 0.
+    /// The Kafka offsets of the batch's events, which are numbered from 0.
     pub steps: Vec<Step>,
 }
 
-/// What is to be stored.
+/// The result of converting one fetch.
 #[derive(Debug, Default)]
 pub(crate) struct Sifted {
     pub pieces: Vec<Piece>,
-    /// From where to read on.
+    /// The offset from which to fetch next.
     pub next: KafkaOffset,
-    /// Events over the bus's limits that were left out.
+    /// The offsets of events that were skipped for exceeding Meridian's limits.
     pub left_out: Vec<KafkaOffset>,
-    /// Why what is at `next` cannot be copied.
+    /// The reason why the record at `next` cannot be copied.
     pub obstacle: Option<Obstacle>,
 }
 
-/// What cannot be copied.
+/// The reason why a record or batch cannot be copied.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Obstacle {
     TooLarge { bytes: usize, headers: usize },
@@ -71,7 +73,8 @@ impl From<BatchError> for Obstacle {
     }
 }
 
-/// The committed events from an offset on, up to the first obstacle. `event_bytes`: the largest that the stream takes.
+/// Converts the committed events from offset `from` up to the first error. `event_bytes` is the stream's event size
+/// limit.
 pub(crate) fn sift(fetched: Fetched, from: KafkaOffset, event_bytes: usize, skips_large: bool) -> Sifted {
     let (sifted, limits) =
         (Sifted { next: from, ..Sifted::default() }, Limits { event_bytes, ..Limits::DEFAULT });
@@ -85,9 +88,9 @@ pub(crate) fn sift(fetched: Fetched, from: KafkaOffset, event_bytes: usize, skip
 
 struct Sieve {
     sifted: Sifted,
-    /// The batch that is being made.
+    /// The batch that is being rebuilt, and its offset runs.
     open: Option<(BatchBuilder, Vec<Step>)>,
-    /// What the stream takes.
+    /// The destination stream's limits.
     limits: Limits,
     skips_large: bool,
 }
@@ -123,7 +126,7 @@ impl Sieve {
         Ok(())
     }
 
-    /// False: the bus does not take it as it is.
+    /// Reuses a batch without re-encoding its records. Returns `false` if Meridian would reject it.
     fn keep(&mut self, batch: &[u8], first: KafkaOffset) -> Result<bool, BatchError> {
         let Ok((batch, info)) = reissue(batch, None).and_then(|batch| accept(batch, &self.limits)) else {
             return Ok(false);
@@ -147,7 +150,7 @@ impl Sieve {
             self.sifted.left_out.push(offset);
         } else {
             if bytes > EVENT_BYTES {
-                // It may need a whole batch.
+                // A large event may need a batch of its own.
                 self.close()?;
             }
             let new = || (BatchBuilder::new(codec).with_limits(self.limits), Vec::new());
@@ -171,7 +174,7 @@ impl Sieve {
     }
 }
 
-/// How long the first batch is, if all of it is there.
+/// Returns the length of the first batch, or `None` if it is incomplete.
 fn whole(records: &[u8]) -> Option<usize> {
     let declared = u32::from_be_bytes(*records.get(layout::BATCH_LENGTH..)?.first_chunk()?);
     Some(layout::LEADER_EPOCH + declared as usize).filter(|length| *length <= records.len())

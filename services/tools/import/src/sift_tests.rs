@@ -1,4 +1,4 @@
-//! Logs as brokers keep them, and what is copied of them.
+//! Tests of converting Kafka logs into Meridian batches.
 
 use bytes::BytesMut;
 use kafka_protocol::records::{self, Compression, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
@@ -8,7 +8,7 @@ use meridian_types::limits::LARGE_EVENT_BYTES;
 
 use super::*;
 
-/// A batch by another encoder than the bus's: events at these offsets, whose values say them.
+/// Encodes a batch with the `kafka_protocol` crate. Each event's value is its offset.
 fn batch(offsets: &[i64], compression: Compression, change: impl Fn(&mut records::Record)) -> Vec<u8> {
     let record = |offset: &i64| {
         let mut record = records::Record {
@@ -59,7 +59,7 @@ fn events(sifted: &Sifted) -> Vec<Event> {
     records.map(|record| record.event).collect()
 }
 
-/// The offsets that the steps say, which are those that the values say.
+/// Returns the offsets from the batches' runs, and asserts that they match the events' values.
 fn offsets(sifted: &Sifted) -> Vec<u64> {
     let of = |piece: &Piece| {
         let at =
@@ -98,7 +98,7 @@ fn only_what_is_committed_is_copied() {
         of_transaction(2, &[18], false),
         of_transaction(2, &[19], true),
     ];
-    // The first began before what was asked for.
+    // Producer 1's aborted transaction started before the fetch offset.
     let aborted = vec![(ProducerId(2), KafkaOffset(18)), (ProducerId(1), KafkaOffset(4))];
     let copied = sift(Fetched { records: log.concat().into(), aborted }, KafkaOffset(10), EVENT_BYTES, false);
     assert_eq!((offsets(&copied), copied.next), (vec![12, 13, 15], KafkaOffset(20)));
@@ -151,7 +151,7 @@ fn large_events_are_copied_into_a_stream_that_takes_them() {
     let with_key = |offsets: &[i64], bytes: usize| {
         batch(offsets, Compression::None, |record| record.key = Some(vec![0; bytes].into()))
     };
-    // The first stays as it is. The others have holes, and do not fit one batch.
+    // The first batch is reused unchanged. The second has holes, and its events do not fit in one batch.
     let holed = batch(&[1, 3], Compression::None, |record| {
         record.key = Some(vec![0; if record.offset == 1 { 100_000 } else { LARGE_EVENT_BYTES - 1 }].into());
     });

@@ -1,4 +1,5 @@
-//! How far a partition is copied, read off its last batches: their producer and sequence say the number of their first event.
+//! Finds how much of a partition is copied from its last batches, whose producer and sequence encode the number of
+//! their first event.
 
 use std::time::Duration;
 
@@ -9,21 +10,22 @@ use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId};
 use crate::ImportError;
 use crate::notes::Count;
 
-/// Producer ids of imports begin here and end at twice this. Those that nodes give have the node's number above that.
+/// Imports use producer ids from this value up to twice it. Ids issued by nodes have the node's number in higher bits.
 const IDS: u64 = 1 << 47;
 
-/// The events that go under one producer: from this number on.
+/// The events sent under one producer id, identified by the number of the first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Session(pub u64);
 
 impl Session {
-    /// Of a batch that begins with this number; none: sequences do not reach so far.
+    /// Returns the producer and sequence of a batch that starts at event `number`, or `None` if the sequence would
+    /// overflow.
     pub fn producer(self, number: u64) -> Option<Producer> {
         let sequence = Sequence::new(i32::try_from(number.checked_sub(self.0)?).ok()?)?;
         Some(Producer { id: ProducerId((IDS + self.0).cast_signed()), epoch: ProducerEpoch(0), sequence })
     }
 
-    /// The other way round; none: no import has sent it.
+    /// Returns a batch's session and first event number, or `None` if no import sent it.
     fn of(batch: &[u8]) -> Option<(Self, u64)> {
         let view = BatchView::new(batch).ok()?;
         let first =
@@ -32,24 +34,25 @@ impl Session {
     }
 }
 
-/// How far a partition is copied.
+/// The copied state of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tail {
-    /// So many events: the number of the next one.
+    /// The number of copied events, which is also the number of the next one.
     pub copied: u64,
     pub session: Session,
-    /// Where others have published between them: from here on an event's number is not its offset.
+    /// The offset at which events of other publishers start to interleave. From there on, an event's number differs
+    /// from its offset.
     pub mixed_from: Option<Offset>,
 }
 
-/// What was found on the way back from the end of a lane.
+/// The state of a backward search from the end of a lane.
 #[derive(Debug, Default)]
 struct Search {
-    /// The last batch of an import: its session, and the number behind it.
+    /// The session and end number of the last imported batch.
     last: Option<(Session, u64)>,
-    /// Behind the last one whose number is its offset.
+    /// The end of the last batch whose event number equals its offset.
     unmixed: Option<Offset>,
-    /// The first offset that was read and is not dropped. It may have no event: a transaction's end, or one that was aborted.
+    /// The lowest retained offset read. It may hold a transaction marker or an aborted event.
     first: Option<Offset>,
 }
 
@@ -58,7 +61,7 @@ impl Search {
         self.first = Some(self.first.map_or(offset, |first| first.min(offset)));
     }
 
-    /// In any order.
+    /// Records a batch. Batches can be observed in any order.
     fn see(&mut self, offset: Offset, events: u32, batch: &[u8]) {
         self.is_kept(offset);
         let Some((session, number)) = Session::of(batch) else { return };
@@ -71,13 +74,14 @@ impl Search {
         }
     }
 
-    /// None: what was copied is gone, and nothing says how much it was. `only_copies`: the user says that nobody else has published.
+    /// Returns the result, or `None` if the copied events were deleted and their count is unknown. `assume_import_only`
+    /// means that the user vouches that no one else has published.
     fn tail(&self, end: Offset, noted: Count, only_copies: bool) -> Option<Tail> {
         if let Some((session, copied)) = self.last {
             let mixed_from = self.unmixed.or(self.first).filter(|_| self.unmixed != Some(Offset(copied)));
             return Some(Tail { copied, session, mixed_from });
         }
-        // All copies are among the events that were dropped, but so may be those of others.
+        // All imported events were deleted, but the deleted range may also include events of other publishers.
         let dropped = self.first.unwrap_or(end).0;
         let copied = if noted.is_exact || dropped <= noted.copied {
             noted.copied.min(dropped)
@@ -90,7 +94,7 @@ impl Search {
     }
 }
 
-/// Reads back from the end of this region's lane, ever further, until it is known.
+/// Reads backwards from the end of this region's lane in growing windows, until the copied state is known.
 pub(crate) async fn read(
     client: &Client,
     stream: &str,
@@ -123,11 +127,11 @@ pub(crate) async fn read(
                 _ => {}
             }
         }
-        // Readers are not given what transactions have left, so that only a gap says that something is gone.
+        // Readers never receive markers or aborted events, so only a gap shows that events were deleted.
         if kept < until {
             search.is_kept(kept);
         }
-        // What is before a dropped event is dropped too.
+        // Everything before a deleted event is deleted too.
         let Some(first) = search.first.filter(|first| *first <= from) else { break };
         (until, reach) = (first, reach.saturating_mul(16));
     }
@@ -151,7 +155,7 @@ mod tests {
 
     use super::*;
 
-    /// Batches of ten events from an offset on, each with its number if it is an import's.
+    /// Searches batches of ten events from offset `first`. Imported batches are given with their event number.
     fn tail(first: u64, batches: &[Option<u64>]) -> Option<(u64, Option<u64>)> {
         let mut builder = BatchBuilder::new(Codec::None);
         builder.push(&Event::default()).unwrap();

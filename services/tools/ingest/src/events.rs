@@ -1,4 +1,4 @@
-//! What bytes of any kind hold, as events that are ready to be published. Pure, but for the reading.
+//! Converts a byte stream in any supported format into chunks of events to publish.
 
 use std::io::{self, Read as _};
 use std::sync::Arc;
@@ -16,46 +16,45 @@ use crate::row;
 const CHUNK_LINES: usize = 256;
 const CHUNK_BYTES: usize = 128 * 1024;
 const BUFFER: usize = 256 * 1024;
-/// So many events are looked through for a field, or so many bytes of them, before any is published.
+/// Maximum number of events searched for a requested field before anything is published.
 const FIRST_LINES: usize = 1000;
 const FIRST_BYTES: usize = 8 * EVENT_BYTES;
-/// An event may take so many times more in a file than published: spaces, escapes, base64.
+/// How many times larger an event may be in the file than when published, because of whitespace, escapes and base64.
 const IN_A_FILE: usize = 8;
 
-/// What else may be done with what is no JSON.
+/// Hint appended to errors for input that may be plain text.
 const AS_TEXT: &str = "; use `meridian publish --text` to publish plain text lines unchanged";
 
-/// Why no more events come.
+/// The reason why reading ended.
 #[derive(Debug, PartialEq, Eq)]
 pub enum End {
-    /// All came.
+    /// The whole input was read.
     Whole,
-    /// The next is none.
+    /// The next value is not a valid event.
     Broken(Broken),
 }
 
-/// The events in bytes of any kind.
+/// Reads events from a byte stream.
 pub struct Events {
-    /// As they came; unpacked and decoded once it was looked at how they begin.
+    /// The raw input. The first read detects its compression and encoding, and moves it to `text`.
     bytes: Option<unpack::Bytes>,
     text: Option<unpack::Bytes>,
     buffer: Vec<u8>,
     values: Values,
-    /// What is made of them. Its form is known once the first event is.
+    /// Read options. An `Auto` format is resolved by the first event.
     pub reading: Reading,
-    /// The largest that may be published.
     event_bytes: usize,
-    /// Values so far, those that were left out too.
+    /// Number of values read so far, including skipped ones.
     count: u64,
-    /// Whether an event had the fields that were named, or none needs to.
+    /// Whether an event had the key field, or none is required.
     has_key: bool,
     has_time: bool,
-    /// Whether the first wait for one that has them.
+    /// Whether the first events are being buffered until one has the requested fields.
     holds_back: Arc<AtomicBool>,
 }
 
 impl Events {
-    /// Events that were not looked at yet.
+    /// Creates a reader. No input is read until the first chunk is requested.
     pub fn new(bytes: unpack::Bytes, reading: Reading, holds_back: Arc<AtomicBool>) -> Self {
         let event_bytes = reading.event_bytes.unwrap_or(EVENT_BYTES);
         Self {
@@ -75,8 +74,8 @@ impl Events {
         }
     }
 
-    /// The next events: until enough, until reading more would wait, or until the end. Where a field was named, the first are held
-    /// back until one has it.
+    /// Returns the next events, stopping when the chunk is full, more input is needed, or the input ends. If a field
+    /// was requested, the first events are buffered until one has it.
     pub fn chunk(&mut self) -> (Vec<Line>, Option<End>) {
         let (mut lines, mut bytes) = (Vec::new(), 0);
         loop {
@@ -113,7 +112,7 @@ impl Events {
                     None
                 }
                 Next::Broken(Fault { line, reason, is_line }) => {
-                    // Behind values it is one that was to be.
+                    // After valid values, treat the error as invalid JSON instead of as another format.
                     let begin: &[u8] = if self.count == 0 { self.values.rest() } else { b"" };
                     let other = format::name(begin);
                     let can_be_skipped = is_line && other.is_none();
@@ -148,7 +147,7 @@ impl Events {
         }
     }
 
-    /// What a value says; none: nothing that is to be published.
+    /// Converts a value to an event. Returns `None` if the value is skipped.
     fn event(&mut self, value: Value) -> Result<Option<Line>, Broken> {
         let Value { line: number, text } = value;
         self.count += 1;
@@ -158,7 +157,7 @@ impl Events {
         let broken = |reason| Broken { number, reason, before: self.count - 1, can_be_skipped: true };
         let Reading { named, form, headers, trace, .. } = &mut self.reading;
         if *form == Form::AsItLooks {
-            // Who names a field means one of the row's own.
+            // A requested field refers to the JSON object itself, so do not detect metadata in that case.
             let is_row = named.key.is_none() && named.time.is_none() && row::is_printed(&text);
             *form = if is_row { Form::Rows } else { Form::Verbatim };
         }
@@ -191,12 +190,12 @@ impl Events {
         End::Broken(Broken { number, reason, before: self.count, can_be_skipped })
     }
 
-    /// Whether a field was named that no event had so far.
+    /// Returns whether a requested field has not appeared in any event yet.
     fn lacks_field(&self) -> bool {
         !(self.has_key && self.has_time)
     }
 
-    /// Events that may be published; none of them, where the first lack a field that was named.
+    /// Returns the chunk, or an error without any events if none of them has a requested field.
     fn checked(&mut self, lines: Vec<Line>, end: Option<End>) -> (Vec<Line>, Option<End>) {
         self.holds_back.store(false, Ordering::Relaxed);
         let Some(first) = lines.first().filter(|_| self.lacks_field()) else { return (lines, end) };
@@ -221,14 +220,14 @@ impl Events {
     }
 }
 
-/// What counts towards the limit of an event.
+/// Returns the size that counts towards the event size limit.
 fn size(event: &Event) -> usize {
     let length = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
     let headers: usize = event.headers.iter().map(|header| header.key.len() + length(&header.value)).sum();
     length(&event.key) + length(&event.value) + headers
 }
 
-/// A value that goes over lines, without the spaces between its parts: one event is one line wherever it is read.
+/// Removes the whitespace between the tokens of a multi-line value, so that each event prints as one line.
 fn on_one_line(text: Bytes) -> Bytes {
     if !text.contains(&b'\n') {
         return text;
@@ -319,7 +318,7 @@ mod tests {
         let broken = broken.unwrap();
         assert_eq!((broken.number, broken.before, broken.can_be_skipped), (4, 2, true));
         assert!(broken.reason.contains("invalid JSON"), "{}", broken.reason);
-        // Mended, and left out.
+        // Resume after fixing the line, and after skipping it.
         let rest = |text: &str, skip| {
             let (lines, broken) = read_with(text, Reading { skip, ..Reading::default() });
             assert_eq!(broken, None);
@@ -328,7 +327,7 @@ mod tests {
         assert_eq!(rest("1\n\n2\n{\"a\":3}\n4\n", 2), [(4, 3), (5, 4)]);
         assert_eq!(rest(text, 3), [(5, 4)]);
         assert_eq!(rest("[1,2,3,4]", 2), [(1, 3), (1, 4)]);
-        // What only the parser notices can be left out too.
+        // An error that only the JSON parser detects can be skipped too.
         let (lines, broken) = read("1\n{\"a\":01}\n3");
         assert_eq!(
             (lines.len(), broken.map(|broken| (broken.before, broken.can_be_skipped))),
@@ -386,10 +385,10 @@ mod tests {
         let (lines, broken) = read(format!("1\n\"{}\"\n", "x".repeat(EVENT_BYTES - 1)));
         assert_eq!(lines.len(), 1);
         assert_eq!(broken.map(|b| (b.number, b.reason)), Some((2, too_large(EVENT_BYTES))));
-        // The key counts too.
+        // The key counts towards the limit.
         let (_, broken) = read_with(format!("{{\"k\":\"{}\"}}", "x".repeat(EVENT_BYTES / 2)), keyed("k"));
         assert_eq!(broken.map(|b| b.reason), Some(too_large(EVENT_BYTES)));
-        // Endless, and no newline anywhere.
+        // Endless input without a newline.
         let mut endless = events(io::repeat(b'1'), Reading::default());
         assert!(
             matches!(endless.chunk(), (lines, Some(End::Broken(Broken { number: 1, .. }))) if lines.is_empty())
@@ -423,10 +422,10 @@ mod tests {
             "{}",
             broken.reason
         );
-        // It is enough that one has it, null or not.
+        // One event with the field is enough, even if its value is null.
         assert_eq!(read_with(format!("{text}{{\"custmer\":null}}"), keyed("custmer")).1, None);
         assert_eq!(read_with(&text, Reading { may_lack_fields: true, ..keyed("custmer") }).1, None);
-        // Where events come one by one, they wait until one has it.
+        // Events that arrive one at a time are buffered until one has the field.
         let coming =
             io::Cursor::new("{\"a\":1}\n").chain(io::Cursor::new("{\"b\":1}\n")).chain(io::repeat(b' '));
         let mut coming = events(coming, keyed("b"));

@@ -1,4 +1,4 @@
-//! What the fields of a JSON value say of its event: its key, and when it happened. Pure.
+//! Extracts an event's key and timestamp from the fields of a JSON value.
 
 use std::fmt;
 
@@ -8,58 +8,58 @@ use meridian_types::Timestamp;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-/// What is wrong with a value.
+/// An error in an input value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ValueError {
-    /// JSON is UTF-8.
+    /// The value is not valid UTF-8.
     #[error(
         "invalid UTF-8 at byte {0}; if the input is Windows-1252 or Latin-1, convert it with iconv -f \
          WINDOWS-1252 -t UTF-8"
     )]
     Utf8(usize),
-    /// No JSON.
+    /// The value is not valid JSON.
     #[error("invalid JSON: {reason} (column {column})")]
     Json {
-        /// What the parser says.
+        /// The parser's error message.
         reason: String,
-        /// Where, from 1.
+        /// Column of the error, counted from 1.
         column: usize,
     },
-    /// A key that is no single value.
+    /// The key field is an array or an object.
     #[error("field {0:?} cannot be used as a key: expected a string, a number, true, false or null")]
     Key(String),
-    /// An event with its metadata that is none.
+    /// The value is not a valid event with metadata.
     #[error("invalid event (expected the format of consume --with-metadata): {0}")]
     Row(String),
-    /// A time that is none.
+    /// The time field is not a valid time.
     #[error("field {0:?}: {1}")]
     Time(String, String),
 }
 
-/// Which fields of the outermost object say what.
+/// Names of the top-level JSON fields that provide the key and the timestamp.
 #[derive(Clone, Debug, Default)]
 pub struct Named {
-    /// The key.
+    /// Name of the key field.
     pub key: Option<String>,
-    /// When it happened.
+    /// Name of the timestamp field.
     pub time: Option<String>,
 }
 
-/// What they say.
+/// The key and timestamp extracted from a value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Said {
-    /// The key: the bytes of a string, the JSON text as it stands of a number or a boolean; none where it is null or not there.
+    /// The contents of a string, or the JSON text of a number or boolean. `None` if the field is null or missing.
     pub key: Option<Bytes>,
-    /// When it happened; none where it is null or not there.
+    /// The event's timestamp. `None` if the field is null or missing.
     pub time: Option<Timestamp>,
-    /// Whether there is such a field, null or not.
+    /// Whether the key field is present, even if null.
     pub has_key: bool,
-    /// The same of the time's.
+    /// Whether the time field is present, even if null.
     pub has_time: bool,
 }
 
 impl Named {
-    /// What the fields of a JSON value say. Where a field is named twice the last one counts.
+    /// Extracts the fields from a JSON value. If a field occurs twice, the last occurrence wins.
     pub fn read(&self, value: &[u8]) -> Result<Said, ValueError> {
         let text = std::str::from_utf8(value).map_err(|error| ValueError::Utf8(error.valid_up_to() + 1))?;
         let names = [self.key.as_deref(), self.time.as_deref()];
@@ -85,7 +85,7 @@ impl Named {
     }
 }
 
-/// What a value says as bytes: a string's text, nothing for null, and any other as it stands.
+/// Converts a JSON value to bytes: the contents of a string, `None` for null, and the JSON text otherwise.
 pub fn text_of(raw: &RawValue) -> Result<Option<Bytes>, ValueError> {
     match raw.get().as_bytes().first() {
         Some(b'"') => {
@@ -97,13 +97,13 @@ pub fn text_of(raw: &RawValue) -> Result<Option<Bytes>, ValueError> {
     }
 }
 
-/// The names of an object's fields, for messages.
+/// Returns the field names of a JSON object, for error messages.
 pub fn names(text: &[u8]) -> Vec<String> {
     let fields = serde_json::from_slice::<std::collections::BTreeMap<String, IgnoredAny>>(text);
     fields.map(|fields| fields.into_keys().collect()).unwrap_or_default()
 }
 
-/// What a parser says, in our words.
+/// Converts a JSON parser error to a `ValueError`.
 pub fn of_json(error: &serde_json::Error) -> ValueError {
     let reason = reason_of(error);
     if error.is_data() {
@@ -113,20 +113,20 @@ pub fn of_json(error: &serde_json::Error) -> ValueError {
     }
 }
 
-/// What a parser says, without the place.
+/// Returns the parser's error message without its position.
 pub fn reason_of(error: &serde_json::Error) -> String {
     let text = error.to_string();
     match text.split(" at line ").next().unwrap_or(&text) {
-        // Behind one comma too many, or where other quotes are.
+        // This error follows a trailing comma or a name in other quotes.
         "key must be a string" => "expected a field name in double quotes".to_owned(),
         reason => reason.to_owned(),
     }
 }
 
-/// The text of two fields.
+/// Raw JSON of the key and time fields.
 type Raw<'de> = [Option<&'de RawValue>; 2];
 
-/// Reads any JSON, and keeps the text of two fields of the outermost object, which may be the same.
+/// Accepts any JSON and captures two fields of the top-level object. The two names may be equal.
 struct FieldsOf<'a>([Option<&'a str>; 2]);
 
 impl<'de> DeserializeSeed<'de> for FieldsOf<'_> {
@@ -189,7 +189,7 @@ impl<'de> Visitor<'de> for FieldsOf<'_> {
     }
 }
 
-/// Whether a field's name, its escapes resolved, is each of these.
+/// Compares an unescaped field name with each of two expected names.
 struct Are<'a>([Option<&'a str>; 2]);
 
 impl<'de> DeserializeSeed<'de> for Are<'_> {

@@ -1,6 +1,6 @@
-//! What a file is that holds no JSON, and how it becomes JSON: told by how it begins. Pure.
+//! Detects non-JSON input formats from their first bytes, and suggests how to convert them.
 
-/// Formats that are known by their first bytes.
+/// Leading bytes of known formats, each with its conversion hint.
 const MARKS: &[(&[u8], &str)] = &[
     (
         b"BZh",
@@ -49,13 +49,13 @@ const MARKS: &[(&[u8], &str)] = &[
     (b"<", "the input is XML or HTML; convert it to JSON first"),
 ];
 
-/// Where a tar archive says that it is one.
+/// Offset and value of the magic bytes in a tar archive.
 const TAR: (usize, &[u8]) = (257, b"ustar");
 
-/// Whether a text looks like a format.
+/// A heuristic that tests whether text is in a particular format.
 type Looks = fn(&[u8]) -> bool;
 
-/// What a text is, as far as its beginning tells; none: nothing that is known.
+/// Returns a conversion hint for the detected format, or `None` if the format is unknown.
 pub fn name(text: &[u8]) -> Option<&'static str> {
     if text.get(TAR.0..).is_some_and(|text| text.starts_with(TAR.1)) {
         return Some(
@@ -83,14 +83,14 @@ pub fn name(text: &[u8]) -> Option<&'static str> {
     marked.or_else(|| looks.iter().find(|(is_it, _)| is_it(text)).map(|(_, what)| *what))
 }
 
-/// Whether a text may be meant as it stands: its first line neither begins as JSON does nor has what no text has.
+/// Returns whether the input may be plain text: its first line does not start like JSON and has no control characters.
 pub fn may_be_text(text: &[u8]) -> bool {
     let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let is_of_text = |byte: &u8| !byte.is_ascii_control() || b"\t\r".contains(byte);
     line.first().is_some_and(|first| !b"{[\"'".contains(first)) && line.iter().all(is_of_text)
 }
 
-/// The first lines that say something, but for the last one, which may be cut off, unless it is the only one.
+/// Returns the first non-empty lines. The last line may be truncated, so it is dropped unless it is the only one.
 fn lines(text: &[u8]) -> Vec<String> {
     let mut lines: Vec<&[u8]> = text.split(|byte| *byte == b'\n').take(8).collect();
     if lines.len() > 1 {
@@ -100,14 +100,14 @@ fn lines(text: &[u8]) -> Vec<String> {
     lines.filter(|line| !line.is_empty()).collect()
 }
 
-/// Whether a line is `name:`, or `name: something`, at any depth, perhaps of a list.
+/// Returns whether the lines look like YAML: `name:` or `name: value` entries at any depth, possibly in a list.
 fn is_yaml(text: &[u8]) -> bool {
     let lines = lines(text);
     let is_entry = |line: &str| {
         let line = line.trim_start().trim_start_matches("- ");
         let Some((name, rest)) = line.split_once(':') else { return false };
         let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"_-./".contains(&byte);
-        // A level is what a log's lines begin with.
+        // A leading level such as `INFO:` indicates a log, not YAML.
         !name.is_empty()
             && name.bytes().all(is_name)
             && name.bytes().any(|byte| byte.is_ascii_alphabetic())
@@ -123,8 +123,8 @@ fn is_yaml(text: &[u8]) -> bool {
 const LEVELS: [&str; 9] =
     ["TRACE", "DEBUG", "INFO", "NOTICE", "WARN", "WARNING", "ERROR", "FATAL", "CRITICAL"];
 
-/// Whether a line begins with a time, or with a level among its first words, as logs' lines do, or has a time in brackets, as those of
-/// web servers.
+/// Returns whether the first line looks like a log line. It starts with a time, has a level among its first words, or
+/// has a bracketed time as in web server logs.
 fn is_log(text: &[u8]) -> bool {
     let lines = lines(text);
     let Some(line) = lines.first() else { return false };
@@ -140,7 +140,7 @@ fn is_log(text: &[u8]) -> bool {
     };
     let bare = |word: &str| word.trim_matches(['[', ']', ':', '<', '>', '(', ')', '|']).to_owned();
     let words: Vec<String> = line.split_whitespace().take(4).map(bare).collect();
-    // Times alone are a table's, or values.
+    // A line with only a time is more likely CSV or a value.
     words.len() > 1
         && !line.starts_with(['{', '"'])
         && (is_time(&words[0])
@@ -149,7 +149,7 @@ fn is_log(text: &[u8]) -> bool {
             || line.split_once(" [").is_some_and(|(_, rest)| rest.contains(':') && rest.contains("] \"")))
 }
 
-/// Whether the first line is a header: names with the same separator between them, and no JSON.
+/// Returns whether the first line is a CSV header: names with a common separator and no JSON syntax.
 fn is_table(text: &[u8]) -> bool {
     let line = text.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
     let line = String::from_utf8_lossy(line);

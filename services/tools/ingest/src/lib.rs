@@ -1,5 +1,7 @@
-//! A file, or stdin, as events that are ready to be published: what it holds is looked at, and not what it is called. Reads on a
-//! thread of its own; never holds more than a few chunks, and never a value much longer than an event may be.
+//! Reads a file or stdin as events to publish. The format is detected from the content, not from the file name.
+//!
+//! Reading runs on its own thread. It buffers only a few chunks, and never a value much larger than the event size
+//! limit.
 
 mod events;
 pub mod fields;
@@ -22,77 +24,75 @@ use self::events::{End, Events};
 
 pub use self::fields::{Named, ValueError};
 
-/// An event, and where it was found.
+/// An event and its position in the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
-    /// The line on which it begins, from 1.
+    /// Line on which the event starts, counted from 1.
     pub number: u64,
-    /// Which of the file's events it is, from 1.
+    /// Position among the input's events, counted from 1.
     pub index: u64,
-    /// What is published.
     pub event: Event,
 }
 
-/// Where reading stopped.
+/// An error that stopped reading, and its position in the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
-    /// The line, from 1.
+    /// Line number, counted from 1.
     pub number: u64,
-    /// What is wrong with it.
+    /// Description of the error.
     pub reason: String,
-    /// How many events are before it.
+    /// Number of events before the error.
     pub before: u64,
-    /// Whether it can be left out as if it were one more.
+    /// Whether `--skip` can pass over the invalid value as if it were an event.
     pub can_be_skipped: bool,
 }
 
-/// What is made of a file.
+/// Options that control how the input is converted to events.
 #[derive(Clone, Debug, Default)]
 pub struct Reading {
-    /// Which fields say what.
+    /// JSON fields that provide the key and the timestamp.
     pub named: Named,
-    /// No event needs to have them.
+    /// Whether to publish even if no event has those fields.
     pub may_lack_fields: bool,
-    /// What its values are.
     pub form: Form,
-    /// What each event gets besides its own.
+    /// Headers added to every event.
     pub headers: Vec<Header>,
-    /// The trace of those that name none.
+    /// Trace context for events that have none.
     pub trace: Option<Trace>,
-    /// So many events are left out at the beginning.
+    /// Number of events to skip at the start.
     pub skip: u64,
-    /// The largest event that the stream takes; none: that which every stream takes.
+    /// The stream's event size limit. `None` selects the default limit.
     pub event_bytes: Option<usize>,
 }
 
-/// What a file's values are.
+/// How the values in the input are interpreted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Form {
-    /// What they look like.
+    /// Detect the format from the first value.
     #[default]
     AsItLooks,
-    /// The values of events, whatever they look like, arrays too.
+    /// Each JSON value, including an array, is one event value.
     Verbatim,
-    /// Events with all that they have.
+    /// Each value is an event with its key, timestamp and headers.
     Rows,
-    /// Lines of plain text.
+    /// Each line of plain text is one event value.
     Text,
 }
 
-/// Events under way to the publisher.
+/// Number of chunks buffered between the reader thread and the publisher.
 const CHUNKS: usize = 8;
 
-/// Where events come from.
+/// An open file or stdin from which events are read.
 pub struct Input {
-    /// What is read.
+    /// File name, or `stdin`, for messages.
     pub name: String,
-    /// How many bytes the file has, packed or not; none for stdin.
+    /// File size before decompression. `None` for stdin.
     pub size: Option<u64>,
-    /// How many of them were read.
+    /// Number of bytes read so far.
     pub position: Arc<AtomicU64>,
-    /// Whether its values turned out to be events with all that they have.
+    /// Whether the values were detected as events with metadata.
     pub has_metadata: Arc<AtomicBool>,
-    /// Whether events wait for one that has the field that was named.
+    /// Whether events are being buffered until one has the requested field.
     pub holds_back: Arc<AtomicBool>,
     bytes: unpack::Bytes,
 }
@@ -120,7 +120,7 @@ impl Input {
         Self { name, size, position, has_metadata: Arc::default(), holds_back: Arc::default(), bytes }
     }
 
-    /// Reads on a thread until the end, the first value that is none, or until the receiver is dropped.
+    /// Reads on a new thread until the end of the input, the first invalid value, or the receiver is dropped.
     pub fn read(self, reading: Reading) -> mpsc::Receiver<Result<Vec<Line>, Broken>> {
         let (chunks, receiver) = mpsc::channel(CHUNKS);
         std::thread::spawn(move || {
@@ -128,7 +128,7 @@ impl Input {
             loop {
                 let (chunk, end) = events.chunk();
                 self.has_metadata.store(events.reading.form == Form::Rows, Ordering::Relaxed);
-                // A receiver that is gone wants no more.
+                // Stop if the receiver was dropped.
                 if !chunk.is_empty() && chunks.blocking_send(Ok(chunk)).is_err() {
                     return;
                 }
@@ -146,7 +146,7 @@ impl Input {
     }
 }
 
-/// Counts what is read.
+/// A reader that counts the bytes read through it.
 struct Counted<R> {
     inner: R,
     position: Arc<AtomicU64>,

@@ -1,4 +1,4 @@
-//! An event with all that it has, as a JSON object: what `consume --with-metadata` prints, and `publish` takes again. Pure.
+//! The JSON form of an event with its metadata, which `consume --with-metadata` prints and `publish` accepts.
 
 use std::collections::HashMap;
 
@@ -14,14 +14,14 @@ use serde_json::value::RawValue;
 
 use crate::fields::{ValueError, of_json, text_of};
 
-/// The names of regions.
+/// Region names by ID.
 pub type Regions = HashMap<RegionId, String>;
 
 fn name_of(regions: &Regions, region: RegionId) -> &str {
     regions.get(&region).map_or("?", String::as_str)
 }
 
-/// An event as it is printed. What is not UTF-8 is printed in base64 under another name.
+/// An event in JSON output. A key or value that is not UTF-8 is printed in a `_base64` field.
 #[derive(Serialize)]
 pub struct EventRow<'a> {
     partition: u32,
@@ -29,7 +29,7 @@ pub struct EventRow<'a> {
     #[serde(skip_serializing_if = "is_first")]
     incarnation: u16,
     offset: u64,
-    /// Milliseconds, a dot, a counter: too large for numbers that JSON's readers take for doubles.
+    /// Formatted as `milliseconds.counter`. It is a string because JSON readers that use doubles would lose precision.
     hlc: String,
     timestamp: u64,
     #[serde(flatten)]
@@ -38,7 +38,7 @@ pub struct EventRow<'a> {
     value: Value<'a>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     headers: Vec<HeaderRow<'a>>,
-    /// To a member of a group: another one may have handled it.
+    /// Set for a group member if another member may already have processed the event.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_be_repeated: bool,
 }
@@ -66,7 +66,7 @@ struct HeaderRow<'a> {
     value: Value<'a>,
 }
 
-/// Offsets that nobody has, as they are printed.
+/// A range of lost offsets in JSON output.
 #[derive(Serialize)]
 pub struct GapRow<'a> {
     gap: bool,
@@ -94,7 +94,6 @@ fn text_or_base64<'a, T>(
 }
 
 impl<'a> EventRow<'a> {
-    /// The row of an event.
     pub fn new(event: &'a ConsumedEvent, regions: &'a Regions) -> Self {
         let headers = event.headers.iter().map(|header| HeaderRow {
             name: &header.key,
@@ -116,7 +115,6 @@ impl<'a> EventRow<'a> {
 }
 
 impl<'a> GapRow<'a> {
-    /// The row of a gap.
     pub fn new(gap: &'a Gap, regions: &'a Regions) -> Self {
         Self {
             gap: true,
@@ -129,7 +127,7 @@ impl<'a> GapRow<'a> {
     }
 }
 
-/// A row as it is taken. Where an event was before is no matter to where it goes.
+/// An event in JSON input. The position fields are accepted but ignored.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Given<'a> {
@@ -165,12 +163,12 @@ struct GivenHeader<'a> {
     value_base64: Option<String>,
 }
 
-/// Null too: it is not the same as nothing.
+/// Captures the raw JSON, so that an explicit null differs from a missing field.
 fn as_it_stands<'de, D: Deserializer<'de>>(json: D) -> Result<Option<&'de RawValue>, D::Error> {
     <&RawValue>::deserialize(json).map(Some)
 }
 
-/// Whether a value is what `consume --with-metadata` prints, whole.
+/// Returns whether `text` is a complete row of `consume --with-metadata` output.
 pub fn is_printed(text: &[u8]) -> bool {
     let Ok(row) = serde_json::from_slice::<Given<'_>>(text) else { return false };
     let is_event = row.offset.is_some()
@@ -184,8 +182,8 @@ pub fn is_printed(text: &[u8]) -> bool {
         && (is_event || (row.gap && row.reason.is_some()))
 }
 
-/// The event of a row; none: it tells of a gap. Key and value are what their strings say, nothing where they are null, and any other
-/// JSON as it stands.
+/// Parses a row into an event, or returns `None` for a gap. A string key or value is used as its contents, null as
+/// absent, and other JSON unchanged.
 pub fn parse(text: &[u8]) -> Result<Option<Event>, ValueError> {
     let text = std::str::from_utf8(text).map_err(|error| ValueError::Utf8(error.valid_up_to() + 1))?;
     if !text.trim_start().starts_with('{') {
@@ -227,7 +225,7 @@ fn bytes(text: Option<&RawValue>, base64: Option<String>) -> Result<Option<Bytes
     }
 }
 
-/// A number is in milliseconds, whatever its size: so it was printed.
+/// Parses a row's timestamp. A number is always in milliseconds, as `consume` prints it.
 fn time(raw: &RawValue) -> Result<Option<Timestamp>, ValueError> {
     if let Ok(ms) = raw.get().parse() {
         return Ok(Some(Timestamp(ms)));
@@ -333,7 +331,7 @@ mod tests {
     }
 
     proptest! {
-        /// What was printed is published as the same event.
+        /// Publishing a printed row reproduces the same event.
         #[test]
         fn an_event_comes_back_from_its_row(
             key in some_bytes(),

@@ -1,11 +1,12 @@
-//! From a file's bytes to UTF-8: unpacked, and decoded, as the bytes themselves tell. Its name tells nothing.
+//! Decompresses input and decodes it to UTF-8. Compression and encoding are detected from the content, never from the
+//! file name.
 
 use std::io::{self, BufRead as _, BufReader, Cursor, Read};
 
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_16BE, UTF_16LE};
 use flate2::bufread::MultiGzDecoder;
 
-/// Bytes on their way.
+/// A type-erased byte source.
 pub type Bytes = Box<dyn Read + Send>;
 
 const BUFFER: usize = 64 * 1024;
@@ -14,11 +15,11 @@ const ZSTD: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 const UTF_8_MARK: &[u8] = &[0xef, 0xbb, 0xbf];
 const UTF_16LE_MARK: &[u8] = &[0xff, 0xfe];
 const UTF_16BE_MARK: &[u8] = &[0xfe, 0xff];
-/// UTF-32 begins so too, with two zeros behind it or before it.
+/// The UTF-32 byte order marks are the UTF-16 marks with two zero bytes after or before them.
 const UTF_32LE_MARK: &[u8] = &[0xff, 0xfe, 0, 0];
 const UTF_32BE_MARK: &[u8] = &[0, 0, 0xfe, 0xff];
 
-/// Reads what a file says.
+/// Wraps the input in a reader that yields decompressed UTF-8.
 pub fn text(bytes: Bytes) -> io::Result<Bytes> {
     let (head, bytes) = begin(bytes, &[GZIP, ZSTD])?;
     let bytes: Bytes = if head.starts_with(GZIP) {
@@ -37,7 +38,8 @@ pub fn text(bytes: Bytes) -> io::Result<Bytes> {
         bytes.read_exact(&mut [0; 3])?;
         return Ok(bytes);
     }
-    // Without a mark it is known by the zeros: JSON begins with a character of ASCII, and has none.
+    // Without a byte order mark, detect UTF-16 by its zero bytes. JSON starts with an ASCII character and contains no
+    // NUL.
     let encoding = match head[..] {
         [0xff, 0xfe, ..] => UTF_16LE,
         [0xfe, 0xff, ..] => UTF_16BE,
@@ -48,7 +50,8 @@ pub fn text(bytes: Bytes) -> io::Result<Bytes> {
     Ok(Box::new(Decoded::new(bytes, encoding)))
 }
 
-/// The first bytes, and all of them again: at least two, and as many as tell which of the `marks` they begin with.
+/// Returns the first bytes and a reader for the whole input. Reads at least two bytes, and enough to tell the
+/// `signatures` apart.
 fn begin(mut bytes: Bytes, marks: &[&[u8]]) -> io::Result<(Vec<u8>, Bytes)> {
     let mut head = vec![0; BUFFER];
     let mut len = 0;
@@ -65,13 +68,13 @@ fn begin(mut bytes: Bytes, marks: &[&[u8]]) -> io::Result<(Vec<u8>, Bytes)> {
     Ok((head[..len.min(4)].to_vec(), Box::new(Cursor::new(head).chain(bytes))))
 }
 
-/// Text in another encoding, as UTF-8.
+/// A reader that converts text in another encoding to UTF-8.
 struct Decoded {
     bytes: Bytes,
     name: &'static str,
     decoder: Decoder,
     raw: Vec<u8>,
-    /// What was decoded, and not taken yet.
+    /// Decoded text that has not been read yet.
     text: Cursor<Vec<u8>>,
     is_all: bool,
 }
@@ -114,7 +117,7 @@ mod tests {
 
     use super::*;
 
-    /// Gives its bytes one by one.
+    /// A reader that returns one byte per call.
     struct Slow(Cursor<Vec<u8>>);
 
     impl Read for Slow {

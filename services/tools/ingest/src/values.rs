@@ -1,5 +1,6 @@
-//! A text as the JSON values in it: one a line, spread over several lines, one behind the other, or the elements of an array.
-//! Each is given as soon as it is whole. Pure: whoever reads puts bytes in, and takes values out.
+//! Splits text into JSON values: one per line, spread over several lines, concatenated, or the elements of an array.
+//!
+//! The splitter performs no I/O. The caller feeds it bytes, and each value is returned as soon as it is complete.
 
 use bytes::{Bytes, BytesMut};
 use serde::Deserialize as _;
@@ -8,36 +9,37 @@ use serde_json::{Deserializer, Error};
 
 use super::fields::reason_of;
 
-/// A value's text.
+/// The raw text of one value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
-    /// The line on which it begins, from 1.
+    /// Line on which the value starts, counted from 1.
     pub line: u64,
-    /// As it stands there.
+    /// The value's text, exactly as in the input.
     pub text: Bytes,
 }
 
-/// What is no value.
+/// Input that is not a valid value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// The line on which it begins, from 1.
+    /// Line on which the invalid input starts, counted from 1.
     pub line: u64,
-    /// What is wrong with it.
+    /// Description of the error.
     pub reason: String,
-    /// It is a line among lines that are values: the next value begins behind it. Where values go over lines nobody knows that.
+    /// Whether the input is line-delimited, so that the next value starts on the next line. That is unknown if values
+    /// span lines.
     pub is_line: bool,
 }
 
-/// What comes next.
+/// The result of asking the splitter for the next value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// A value.
+    /// A complete value.
     Value(Value),
-    /// Nothing, before more of the text is put in.
+    /// More input is needed.
     More,
-    /// Nothing any more.
+    /// The input has ended.
     End,
-    /// What is no value.
+    /// The input is not a valid value.
     Broken(Fault),
 }
 
@@ -47,42 +49,40 @@ const NO_COMMA: &str = "missing comma between two array elements";
 const LAST_COMMA: &str = "trailing comma after the last array element; remove it";
 const COMMA_BEHIND: &str = "unexpected comma after the value; remove it, or enclose all values in [ and ]";
 
-/// Where in the text the next value is.
+/// The splitter's position within an array that is being split into elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Place {
-    /// In no array that stands for its elements.
+    /// Not inside such an array.
     Outside,
-    /// Behind the bracket that opens one.
+    /// After the opening bracket.
     First,
-    /// Behind an element.
     Behind,
-    /// Behind a comma.
     Element,
 }
 
-/// See the module.
+/// An incremental splitter of text into JSON values or lines.
 pub struct Values {
-    /// What was put in and not taken out yet.
+    /// Input that has been fed but not consumed yet.
     text: BytesMut,
     is_all: bool,
-    /// Where it begins: the line, from 1, and how many bytes of that are gone.
+    /// Line of the start of `buffer`, counted from 1. `column` is the number of bytes already consumed on that line.
     line: u64,
     column: usize,
-    /// Whether arrays stand for their elements, as the first value tells.
+    /// Whether arrays are split into their elements. `None` until the first value decides it.
     opens_arrays: Option<bool>,
     place: Place,
-    /// Whether each value so far was a line; none: there was no value.
+    /// Whether every value so far was exactly one line. `None` before the first value.
     by_lines: Option<bool>,
-    /// Whether each line is a value, JSON or not.
+    /// Whether each line is a value, regardless of its content.
     is_text: bool,
-    /// No value's text may be longer.
+    /// Maximum length of a value's text, in bytes.
     longest: usize,
-    /// So much of the text was not enough for a value.
+    /// Buffer length at the last attempt that found no complete value.
     too_little: usize,
 }
 
 impl Values {
-    /// An empty text. Where it `is_verbatim`, arrays are values too.
+    /// Creates a JSON splitter. With `is_verbatim`, arrays are never split.
     pub fn new(is_verbatim: bool, longest: usize) -> Self {
         Self {
             text: BytesMut::new(),
@@ -98,39 +98,39 @@ impl Values {
         }
     }
 
-    /// An empty text whose lines are the values, whatever is in them. Empty ones are none.
+    /// Creates a splitter that returns each non-empty line as a value.
     pub fn of_lines(longest: usize) -> Self {
         Self { is_text: true, ..Self::new(true, longest) }
     }
 
-    /// Puts more in.
+    /// Appends input.
     pub fn put(&mut self, more: &[u8]) {
         self.text.extend_from_slice(more);
     }
 
-    /// Nothing more will be put in.
+    /// Marks the end of the input.
     pub fn end(&mut self) {
         self.is_all = true;
     }
 
-    /// What was not taken out yet.
+    /// Returns the unconsumed input, without leading whitespace.
     pub fn rest(&self) -> &[u8] {
         self.text.trim_ascii_start()
     }
 
-    /// The line of what comes next.
+    /// Returns the current line number.
     pub fn line(&self) -> u64 {
         self.line
     }
 
-    /// Leaves out the line at hand.
+    /// Discards the current line.
     pub fn pass_line(&mut self) {
         self.drop(self.line_end().map_or(self.text.len(), |end| end + 1));
     }
 
-    /// The next value.
+    /// Returns the next value, if one is complete.
     pub fn next(&mut self) -> Next {
-        // A long value that comes in small pieces is not read from its start with each of them.
+        // Avoid parsing a long value from its start again for every small piece that arrives.
         let (come, known) = (self.text.len(), self.too_little);
         let is_more = self.is_all || come >= 2 * known || self.text[known..].contains(&b'\n');
         if !is_more && come <= self.longest {
@@ -163,7 +163,7 @@ impl Values {
         }
     }
 
-    /// The next line that is not empty, without its end.
+    /// Returns the next non-empty line, without its line ending.
     fn next_line(&mut self) -> Next {
         loop {
             let (end, next) = match self.line_end() {
@@ -180,15 +180,15 @@ impl Values {
         }
     }
 
-    /// Goes to where the next value begins.
+    /// Skips whitespace and array punctuation, and returns the offset at which the next value starts.
     fn begin(&mut self) -> Result<usize, Next> {
         loop {
             let blank = self.text.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
-            // The spaces before a value on its line are kept for now.
+            // Keep the whitespace before a value on its own line for now.
             let lines = self.text[..blank].iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
             self.drop(lines);
             let begin = blank - lines;
-            // Files that were put together keep the marks that they began with.
+            // Concatenated files still contain their byte order marks.
             if self.text[begin..].starts_with(BYTE_ORDER_MARK) {
                 self.drop(begin + BYTE_ORDER_MARK.len());
                 self.column = 0;
@@ -212,8 +212,8 @@ impl Values {
         }
     }
 
-    /// Whether the first value is an array that stands for its elements: it is all there is, or goes over lines. Otherwise it is a
-    /// line, as others are behind it. None: that is not known yet.
+    /// Returns whether the leading array should be split into elements, because it is the only value or spans lines. If
+    /// other lines follow it, it is one value. `None` if more input is needed.
     fn is_opened(&self, begin: usize) -> Option<bool> {
         let text = &self.text[begin..];
         let line = self.line_end().map_or(text, |end| &self.text[begin..end]);
@@ -227,7 +227,7 @@ impl Values {
         Some(end_of_value(line).map_or_else(|error| error.is_eof(), |_| is_last))
     }
 
-    /// Takes out the value that lies there.
+    /// Returns the value at `start..end`, after checking what follows it.
     fn take(&mut self, begin: usize, end: usize) -> Next {
         let behind = &self.text[end..];
         let blank = behind.iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r')).count();
@@ -236,12 +236,12 @@ impl Values {
             (Place::Outside, None | Some(b'\n')) => {
                 let is_line = self.column == 0 && !self.text[..end].contains(&b'\n');
                 self.by_lines = Some(is_line && self.by_lines != Some(false));
-                // A line is a value as it stands, but for its end.
+                // A value on its own line is returned unchanged, except for the line ending.
                 let ending = behind[..blank].iter().rev().take_while(|byte| **byte == b'\r').count();
                 let text = if is_line { 0..end + blank - ending } else { begin..end };
                 self.cut(text, end + blank)
             }
-            // Objects and arrays need nothing between them, as some systems write them.
+            // Objects and arrays need no separator, since some systems write them back to back.
             (Place::Outside, Some(b'{' | b'[')) if matches!(self.text[begin], b'{' | b'[') => {
                 self.by_lines = Some(false);
                 self.cut(begin..end, end)
@@ -255,7 +255,7 @@ impl Values {
         }
     }
 
-    /// Gives a part of the text, and drops all before `next`.
+    /// Returns the given range as a value, and consumes the input up to `next`.
     fn cut(&mut self, value: std::ops::Range<usize>, next: usize) -> Next {
         let line = self.line;
         self.pass(next);
@@ -273,16 +273,16 @@ impl Values {
         Next::More
     }
 
-    /// Says what is wrong here: `why`, or what the parser says.
+    /// Reports an error at the current position, with `message` or else the parser's message.
     fn broken(&mut self, why: Option<&str>) -> Next {
         let error = fault_of(&self.text);
-        // The whole line tells more, and what was cut in a number looks wrong only for now.
+        // Wait for the whole line: it gives a better message, and a truncated number may still become valid.
         let lines = self.text.iter().filter(|byte| **byte == b'\n').count();
         let is_in_last_line = error.as_ref().filter(|_| why.is_none()).map_or(1, Error::line) > lines;
         if is_in_last_line && !self.is_all && self.text.len() <= self.longest {
             return self.wait();
         }
-        // Where lines are values a broken one is to blame itself, and not what comes behind it.
+        // In line-delimited input, report the error within the line itself instead of in the lines after it.
         let in_line = fault_of(&self.text[..self.line_end().unwrap_or(self.text.len())]);
         let is_cut = in_line.as_ref().is_some_and(Error::is_eof);
         let is_line = self.place == Place::Outside && self.by_lines.unwrap_or(!is_cut);
@@ -311,7 +311,7 @@ impl Values {
         bytes::Buf::advance(&mut self.text, bytes);
     }
 
-    /// Counts what is to go.
+    /// Advances the line and column past bytes that are about to be consumed.
     fn pass(&mut self, bytes: usize) {
         let gone = &self.text[..bytes];
         self.line += gone.iter().filter(|byte| **byte == b'\n').count() as u64;
@@ -323,14 +323,14 @@ impl Values {
     }
 }
 
-/// Where the value ends that a text begins with.
+/// Returns the end offset of the first JSON value in `text`.
 fn end_of_value(text: &[u8]) -> Result<usize, Error> {
     let mut values = Deserializer::from_slice(text).into_iter::<IgnoredAny>();
     values.next().transpose()?;
     Ok(values.byte_offset())
 }
 
-/// Why a text is not one value.
+/// Returns the parse error if `text` is not exactly one JSON value.
 fn fault_of(text: &[u8]) -> Option<Error> {
     let mut json = Deserializer::from_slice(text);
     IgnoredAny::deserialize(&mut json).and_then(|_| json.end()).err()

@@ -1,4 +1,4 @@
-//! Values, however they are parted over lines and reads.
+//! Tests for splitting values across line breaks and read boundaries.
 
 use proptest::prelude::*;
 
@@ -6,7 +6,7 @@ use super::*;
 
 const LONGEST: usize = 100;
 
-/// The values of a text that comes in parts, and how it ends. The first part is given out before the second comes.
+/// Feeds `parts` one at a time, draining the values in between, and returns the values and the final error.
 fn read_with(is_verbatim: bool, parts: &[&str]) -> (Vec<(u64, String)>, Option<Fault>) {
     read_from(Values::new(is_verbatim, LONGEST), parts)
 }
@@ -157,7 +157,7 @@ fn what_has_no_end_is_given_up() {
 }
 
 proptest! {
-    /// Several lines are what they are, arrays too.
+    /// Each of several lines is returned unchanged, even if it is an array.
     #[test]
     fn lines_stay_as_they_stand(
         lines in prop::collection::vec(r#" ?(\{"a": ?[0-9]\}|[0-9]|\[1, 2\]|\[\{\}\]|"x y"|null) ?"#, 2..6),
@@ -165,7 +165,7 @@ proptest! {
         prop_assert_eq!(texts(&lines.join("\n")), lines);
     }
 
-    /// However the bytes come, the same comes out.
+    /// The result does not depend on where the input is split.
     #[test]
     fn parts_make_no_difference(
         lines in prop::collection::vec(r#"(\{"a":[0-9]\}|-1\.5e-3|\[1,-2\]|\[\{\}\]|"x y"|\{\n"b":-1\}|\{|,)( |\r)?"#, 0..6),

@@ -1,4 +1,4 @@
-//! `meridian audit`: who changed what, and who was refused, from the audit stream of all regions.
+//! `meridian audit`: shows changes and denied requests from the audit stream of all regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,7 +39,6 @@ fn parse_moment(text: &str) -> Result<Timestamp, String> {
     moment::parse(text, jiff::Timestamp::now())
 }
 
-/// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let client = args.whom.client_of(TenantName::system(), args.timeout)?;
     let from = StartFrom::Time(args.since);
@@ -73,7 +72,7 @@ pub async fn run(args: Args) -> Outcome {
     }
 }
 
-/// All that the region holds, in order of time.
+/// Reads the records that the region already stores, sorted by time.
 async fn read_past(
     consumer: &mut Consumer,
     calls: &mut Calls,
@@ -97,26 +96,26 @@ async fn read_past(
     Ok(past)
 }
 
-/// A call with all that is known of it.
+/// An audited call, with its latest event.
 #[derive(Clone, Debug, PartialEq)]
 struct Record {
-    /// When it came in.
+    /// The time at which the call arrived.
     begun_ms: u64,
     event: AuditEvent,
-    /// As it is stored.
+    /// The event as stored in the audit stream.
     json: String,
 }
 
-/// Makes one record of the events of a change. The same event may come twice.
+/// Merges the events of each call into one record, ignoring duplicates.
 #[derive(Debug, Default)]
 struct Calls {
-    /// Changes of which it is not known yet what they came to.
+    /// Calls whose outcome is not known yet, by id.
     requested: BTreeMap<String, Record>,
     ended: BTreeSet<String>,
 }
 
 impl Calls {
-    /// Takes an event; gives the call that ended with it.
+    /// Processes an event and returns the call that it completes, if any.
     fn take(&mut self, json: &[u8]) -> Option<Record> {
         let event: AuditEvent = serde_json::from_slice(json).ok()?;
         let json = String::from_utf8_lossy(json).into_owned();
@@ -136,7 +135,7 @@ impl Calls {
         Some(record)
     }
 
-    /// Changes that have not ended yet, or whose end was not recorded: their node died.
+    /// Returns the calls that are still running, or whose node died before recording the outcome.
     fn under_way(&self) -> impl Iterator<Item = Record> {
         self.requested.values().cloned()
     }
@@ -155,7 +154,7 @@ fn print(record: &Record, args: &Args) -> Result<(), Failure> {
 
 fn line(record: &Record) -> String {
     let event = &record.event;
-    // The names of calls are unlike without their services, too.
+    // Method names are unique even without their service.
     let call = event.call.as_deref().map(|call| call.rsplit('.').next().unwrap_or(call));
     let known = [event.principal.as_deref(), event.from.as_deref(), call, event.on.as_deref()];
     let [who, from, call, on] = known.map(|text| plain(text.unwrap_or("-")));

@@ -1,4 +1,4 @@
-//! `meridian pki`: a CA of one's own, and its certificates. Whoever has a CA already uses that.
+//! Implements `meridian pki`, a simple certificate authority for users who do not already have one.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,11 +14,10 @@ use meridian_tls::{CertificateNames, NodeName, Subject};
 use meridian_types::{ClusterUuid, NodeId};
 use serde::Deserialize;
 
-/// Where the CA is unless that is said.
 const FOLDER: &str = "pki";
-/// Where a node's certificates lie beside its `node.toml`.
+/// Directory of a node's certificates, relative to its `node.toml`.
 const BESIDE: &str = "tls";
-/// By these a node is dialled on its own machine.
+/// Hosts added to every node certificate, for connections from the same machine.
 const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Certificate commands.
@@ -37,7 +36,7 @@ pub enum Command {
     Show(Show),
 }
 
-/// The CA.
+/// The option that selects the CA directory.
 #[derive(Debug, Args)]
 struct Where {
     /// Directory of the CA.
@@ -45,7 +44,7 @@ struct Where {
     dir: PathBuf,
 }
 
-/// `pki init`.
+/// Arguments for `pki init`.
 #[derive(Debug, Args)]
 pub struct Init {
     #[command(flatten)]
@@ -58,7 +57,7 @@ pub struct Init {
     valid_for: Duration,
 }
 
-/// `pki issue`.
+/// Subcommands of `pki issue`.
 #[derive(Debug, Subcommand)]
 pub enum Issue {
     /// Issue node certificates and print the TLS section for node.toml. Writes one directory per node. Copy each
@@ -72,7 +71,7 @@ pub enum Issue {
     Service(Caller),
 }
 
-/// What all of them can say.
+/// Options shared by all `pki issue` subcommands.
 #[derive(Debug, Args)]
 struct Signing {
     #[command(flatten)]
@@ -82,7 +81,7 @@ struct Signing {
     valid_for: Duration,
 }
 
-/// `pki issue node`.
+/// Arguments for `pki issue node`.
 #[derive(Debug, Args)]
 pub struct Node {
     /// IDs of the nodes. Defaults to all nodes in the configuration file.
@@ -101,7 +100,7 @@ pub struct Node {
     signing: Signing,
 }
 
-/// `pki issue server`.
+/// Arguments for `pki issue server`.
 #[derive(Debug, Args)]
 pub struct Server {
     /// Host names and IP addresses of the server.
@@ -111,7 +110,7 @@ pub struct Server {
     signing: Signing,
 }
 
-/// `pki issue user` and `pki issue service`.
+/// Arguments for `pki issue user` and `pki issue service`.
 #[derive(Debug, Args)]
 pub struct Caller {
     /// Name of the principal as used in grants, such as ada@example.com or billing.
@@ -121,7 +120,7 @@ pub struct Caller {
     signing: Signing,
 }
 
-/// `pki revoke`.
+/// Arguments for `pki revoke`.
 #[derive(Debug, Args)]
 pub struct Revoke {
     /// Certificate files or serial numbers. You can also give a name, such as node-3 or service:billing, to revoke all
@@ -132,7 +131,7 @@ pub struct Revoke {
     ca: Where,
 }
 
-/// `pki show`.
+/// Arguments for `pki show`.
 #[derive(Debug, Args)]
 pub struct Show {
     /// Certificate files.
@@ -143,7 +142,6 @@ pub struct Show {
     json: bool,
 }
 
-/// Runs the command.
 pub fn run(command: Command) -> Outcome {
     match command {
         Command::Init(args) => init(&args),
@@ -171,7 +169,7 @@ impl Where {
         Ok(AuthorityFolder::open(&self.dir)?)
     }
 
-    /// What became of the certificates before these, and when these end if that is not when they were to.
+    /// Prints how to revoke replaced certificates, and warns if the CA's expiry shortened the new ones.
     fn say_what_else(&self, made: &[Made]) {
         let replaced = made.iter().filter_map(|made| made.replaced.as_ref());
         let replaced: Vec<String> = replaced.map(CertificateNames::serial_text).collect();
@@ -195,7 +193,6 @@ impl Where {
     }
 }
 
-/// Milliseconds since 1970.
 fn ms(at: SystemTime) -> u64 {
     u64::try_from(at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
@@ -219,7 +216,7 @@ fn init(args: &Init) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// What a `node.toml` says of nodes. It may name files that are to be made yet, so nothing else of it counts here.
+/// The node list of a `node.toml`. The rest is ignored, because it may refer to files that have not been created yet.
 #[derive(Debug, Deserialize)]
 struct NodeFile {
     node: Option<Own>,
@@ -245,7 +242,7 @@ struct Entry {
     client: String,
 }
 
-/// A node, and where clients dial it.
+/// A node to issue certificates for, and the hosts that clients use to reach it.
 #[derive(Debug, PartialEq, Eq)]
 struct Wanted {
     node: NodeName,
@@ -259,7 +256,7 @@ impl NodeFile {
         toml::from_str(&text).map_err(|error| failed(&error))
     }
 
-    /// The nodes of these ids, or all.
+    /// Returns the nodes with these IDs, or all nodes if `ids` is empty.
     fn wanted(&self, ids: &[u32]) -> Result<Vec<Wanted>, Failure> {
         let cluster = self.cluster.uuid;
         let added = self.node.as_ref().and_then(|own| Some((own.id, own.advertise_client.as_deref()?)));
@@ -288,7 +285,7 @@ fn issue_nodes(args: &Node) -> Outcome {
     let wanted = match &args.config {
         Some(file) => NodeFile::read(file)?.wanted(&args.nodes)?,
         None => {
-            // clap has seen to it that it is there.
+            // clap guarantees that `--cluster-uuid` is present.
             let cluster = args.cluster_uuid.unwrap_or_default();
             let node = |id: &u32| Wanted { node: NodeName { cluster, node: NodeId(*id) }, hosts: Vec::new() };
             args.nodes.iter().map(node).collect()
@@ -322,7 +319,7 @@ fn issue_nodes(args: &Node) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// What a `node.toml` says of the certificates beside it, without what is so anyway.
+/// Returns the `[tls]` settings for certificates in `NODE_TLS_DIR`, omitting default values.
 fn section() -> Result<String, Failure> {
     let text =
         |section: &TlsSection| toml::to_string(section).map_err(|error| Failure::input(error.to_string()));
@@ -332,7 +329,7 @@ fn section() -> Result<String, Failure> {
     Ok(lines.map(|line| format!("{line}\n")).collect())
 }
 
-/// Makes one certificate, and says where it is.
+/// Issues one certificate, and prints and returns the paths of the certificate and its key.
 fn issue(signing: &Signing, subject: &Subject, name: &str) -> Result<(PathBuf, PathBuf), Failure> {
     let authority = signing.ca.open()?;
     let made = authority.issue(subject, signing.valid_for, name)?;
@@ -403,7 +400,7 @@ fn show(args: &Show) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// Whether a certificate counts at a time.
+/// Returns the validity state of a certificate at `now`.
 fn state(names: &CertificateNames, now: SystemTime) -> &'static str {
     if now < names.not_before {
         "not valid yet"

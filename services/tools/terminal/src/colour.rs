@@ -1,4 +1,4 @@
-//! Colour for what somebody should see to. None where stdout is no terminal, or NO_COLOR is set.
+//! Highlights warnings and errors in colour. Disabled if stdout is not a terminal or `NO_COLOR` is set.
 
 use std::fmt::Display;
 use std::sync::LazyLock;
@@ -8,19 +8,19 @@ use clap::builder::styling::AnsiColor;
 
 static IS_ON: LazyLock<bool> = LazyLock::new(|| AutoStream::choice(&std::io::stdout()) != ColorChoice::Never);
 
-/// How bad a state is.
+/// Severity of a piece of output, which selects its colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tone {
-    /// As it should be.
+    /// A healthy state, printed without colour.
     Well,
-    /// Passing, or not known.
+    /// A transient or unknown state, printed in yellow.
     Unsettled,
-    /// It needs somebody.
+    /// A state that needs attention, printed in red.
     Bad,
 }
 
 impl Tone {
-    /// The text, which has its width already, in the colour of this tone.
+    /// Colours `text`. Pad the text first, because escape codes would count towards the width.
     pub fn paint(self, text: impl Display) -> String {
         let colour = match self {
             Self::Unsettled if *IS_ON => AnsiColor::Yellow,

@@ -1,4 +1,4 @@
-//! How a command ends.
+//! Exit codes, the CLI's error type, and process termination.
 
 use std::io::Write as _;
 use std::sync::OnceLock;
@@ -7,7 +7,7 @@ use meridian_sdk::{ConsumeError, GroupError, PublishError, Reason, SdkError, Set
 use meridian_tls::TlsError;
 use nix::sys::signal::{SigHandler, Signal, raise, signal};
 
-/// For `--help`.
+/// The exit code table shown in `--help`.
 pub const TABLE: &str = "\
 Exit codes:
   0    success
@@ -19,7 +19,7 @@ Exit codes:
   130  interrupted by Ctrl-C
   143  terminated by SIGTERM";
 
-/// The same for what runs until it is told to end: then that is no failure.
+/// The exit code table for server commands, for which a shutdown signal is not a failure.
 pub const SERVER_TABLE: &str = "\
 Exit codes:
   0    clean shutdown, including after Ctrl-C or SIGTERM
@@ -28,50 +28,50 @@ Exit codes:
   4    a node crashed or did not become ready in time
   130  interrupted before it was ready, or stopped immediately by a second signal";
 
-/// An exit code.
+/// The process exit code of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// Done.
+    /// The command succeeded.
     Ok = 0,
-    /// What was checked is not so.
+    /// A check or verification found a problem.
     NotSo = 1,
-    /// Usage, or bad input.
+    /// Usage error or invalid input.
     BadInput = 2,
-    /// The server refused.
+    /// The server rejected the request.
     Refused = 3,
-    /// No node answered in time.
+    /// No node responded in time.
     Unreachable = 4,
-    /// Ended by Ctrl-C.
+    /// Interrupted by Ctrl-C.
     Interrupted = 130,
-    /// Ended by SIGTERM.
+    /// Terminated by SIGTERM.
     Terminated = 143,
 }
 
-/// Why a command did not do what it was asked.
+/// The error of a failed command.
 #[derive(Debug)]
 pub struct Failure {
-    /// How it ends.
     pub exit: Exit,
-    /// What is wrong, and what to do. Empty: everything was said.
+    /// The problem and how to fix it. Empty if everything has already been printed.
     pub message: String,
 }
 
-/// What a command comes to.
+/// The result of running a command.
 pub type Outcome = Result<Exit, Failure>;
 
 impl Failure {
-    /// Bad usage or input.
+    /// Creates a failure for a usage error or invalid input.
     pub fn input(message: impl Into<String>) -> Self {
         Self { exit: Exit::BadInput, message: message.into() }
     }
 }
 
-/// What helps if the cluster does not know who calls, or this side not whom it calls: that is found out before anybody is asked.
+/// Advice for errors in which the cluster cannot authenticate the caller or the caller cannot verify the cluster. Set
+/// before the first request.
 static HOW_TO_COME_IN: OnceLock<String> = OnceLock::new();
 
-/// Says what to add to a refusal for want of a key, a certificate or a CA.
+/// Sets the advice appended to errors caused by a missing API key, certificate or CA.
 pub fn advise_strangers(advice: String) {
-    // All clients of a command come in alike.
+    // All clients of a command use the same credentials, so the first advice is kept.
     let _ = HOW_TO_COME_IN.set(advice);
 }
 
@@ -88,7 +88,7 @@ impl From<PublishError> for Failure {
     }
 }
 
-/// What went wrong, what to look for in the audit stream, and what helps a stranger.
+/// Formats an error with its request ID, for lookup in the audit stream, and with `advice` if authentication failed.
 fn told(error: &dyn std::error::Error, of_client: Option<&SdkError>, advice: Option<&String>) -> String {
     let (id, is_stranger) = match of_client {
         Some(SdkError::Refused(refused)) => (refused.request_id(), refused.reason == Reason::Unauthenticated),
@@ -165,7 +165,7 @@ impl From<GroupError> for Failure {
     }
 }
 
-/// The exit code of a client's error.
+/// Returns the exit code for an SDK error.
 pub fn of_client(error: &SdkError) -> Exit {
     match error {
         SdkError::NoEndpoints | SdkError::Endpoint { .. } | SdkError::Name(_) => Exit::BadInput,
@@ -175,7 +175,8 @@ pub fn of_client(error: &SdkError) -> Exit {
     }
 }
 
-/// Whether the server refuses what was given, whatever its state: the same as what is refused before it is asked.
+/// Returns whether the server rejects this input regardless of its state. Such errors get the same exit code as local
+/// validation errors.
 fn is_bad_input(reason: Reason) -> bool {
     matches!(
         reason,
@@ -202,7 +203,7 @@ fn of_publish(error: &PublishError) -> Exit {
     }
 }
 
-/// Says what went wrong, and ends the process.
+/// Prints the error, if any, and exits the process.
 pub fn finish(outcome: Outcome) -> ! {
     let exit = match outcome {
         Ok(exit) => exit,
@@ -216,22 +217,24 @@ pub fn finish(outcome: Outcome) -> ! {
     if exit == Exit::Terminated {
         end_terminated();
     }
-    // Half a line may wait for its end.
+    // An incomplete line may still be buffered.
     let _ = std::io::stdout().flush();
     end_at_once(exit)
 }
 
-/// Ends the process as it stands. What an orderly exit runs, RocksDB's destructors among it, aborts where threads still use it.
+/// Exits without running exit handlers. Those include RocksDB's destructors, which abort if other threads still use the
+/// database.
 #[allow(unsafe_code, reason = "the standard library has no exit without destructors")]
 pub fn end_at_once(exit: Exit) -> ! {
-    // SAFETY: it takes a number and does not return; nothing of this process is used after it.
+    // SAFETY: `_exit` takes only an integer and never returns, so no process state is used afterwards.
     unsafe { nix::libc::_exit(exit as i32) }
 }
 
-/// Ends the process by SIGTERM, as if it had not been caught: service managers tell that from an exit code.
+/// Terminates the process with SIGTERM as if it had not been caught, because service managers distinguish a signal from
+/// an exit code.
 #[allow(unsafe_code, reason = "the standard library sets no signal handlers")]
 pub fn end_terminated() {
-    // SAFETY: no handler is set but the system's own.
+    // SAFETY: this only restores the default handler.
     if unsafe { signal(Signal::SIGTERM, SigHandler::SigDfl) }.is_ok() {
         let _ = raise(Signal::SIGTERM);
     }

@@ -1,10 +1,10 @@
-//! Numbers, times and sizes, as people write and read them.
+//! Parses and formats numbers, durations and sizes in human-readable form.
 
 use std::time::Duration;
 
 pub use meridian_types::parse_bytes;
 
-/// `336776` → `336,776`.
+/// Formats a number with thousands separators, such as `336,776`.
 pub fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
@@ -17,17 +17,17 @@ pub fn count(number: u64) -> String {
     text
 }
 
-/// `events(1)` → `1 event`.
+/// Formats an event count, such as `1 event`.
 pub fn events(number: u64) -> String {
     counted(number, "event")
 }
 
-/// `counted(2, "lane")` → `2 lanes`.
+/// Formats a count with a noun in singular or plural, such as `2 lanes`.
 pub fn counted(number: u64, thing: &str) -> String {
     format!("{} {thing}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
-/// `a, b or c`
+/// Joins words as `a, b or c`.
 pub fn one_of(words: impl IntoIterator<Item = &'static str>) -> String {
     let words: Vec<&str> = words.into_iter().collect();
     match &words[..] {
@@ -36,7 +36,7 @@ pub fn one_of(words: impl IntoIterator<Item = &'static str>) -> String {
     }
 }
 
-/// Bytes with a unit of 1,024.
+/// Formats a size in binary units, such as `1.5 KiB`.
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if bytes < 1024 {
@@ -54,7 +54,7 @@ pub fn bytes(bytes: u64) -> String {
     format!("{value:.1} {unit}")
 }
 
-/// A time in the unit that suits it.
+/// Formats a duration in a unit that suits its magnitude.
 pub fn time(time: Duration) -> String {
     let seconds = time.as_secs_f64();
     match seconds {
@@ -65,7 +65,7 @@ pub fn time(time: Duration) -> String {
     }
 }
 
-/// A time as [`parse_time`] reads it, in the largest unit that says it all: `7d`, `36h`, `90m`.
+/// Formats a duration as [`parse_time`] accepts it, in the largest exact unit: `7d`, `36h`, `90m`.
 pub fn exact_time(time: Duration) -> String {
     const UNITS: [(u128, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
     let ms = time.as_millis();
@@ -74,7 +74,7 @@ pub fn exact_time(time: Duration) -> String {
     format!("{}{unit}", ms / size)
 }
 
-/// A time as somebody would say it in passing, in at most six characters for a year: `0.3 s`, `42 s`, `12 min`, `5 h`, `12 d`.
+/// Formats an approximate duration compactly: `0.3 s`, `42 s`, `12 min`, `5 h`, `12 d`.
 pub fn about(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
@@ -86,7 +86,7 @@ pub fn about(time: Duration) -> String {
     }
 }
 
-/// A number in at most six characters: `9,999`, `238k`, `1.2M`.
+/// Formats a number in about six characters: `9,999`, `238k`, `1.2M`.
 pub fn short(number: u64) -> String {
     match number {
         0..10_000 => count(number),
@@ -96,10 +96,10 @@ pub fn short(number: u64) -> String {
     }
 }
 
-/// Reads `500ms`, `30s`, `2m`, `1h`, `7d`. A bare number is refused: nobody knows its unit.
+/// Parses a duration such as `500ms`, `30s`, `2m`, `1h` or `7d`. A number without a unit is rejected.
 ///
 /// # Errors
-/// What to write instead.
+/// Returns a message that describes the accepted forms.
 pub fn parse_time(text: &str) -> Result<Duration, String> {
     let (number, unit) = split(text);
     let factor = match unit {
@@ -121,19 +121,19 @@ pub fn parse_time(text: &str) -> Result<Duration, String> {
     Duration::try_from_secs_f64(number * factor).map_err(|_| format!("{text:?} is out of range"))
 }
 
-/// Reads `KEY=VALUE`.
+/// Parses a label of the form `KEY=VALUE`.
 ///
 /// # Errors
-/// What to write instead.
+/// Fails if the `=` or the key is missing.
 pub fn parse_label(text: &str) -> Result<(String, String), String> {
-    // What stands around them is nobody's intention, and nobody would see it.
+    // Trim surrounding whitespace, which is never intended and would be invisible.
     match text.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
         _ => Err(format!("invalid label {text:?}: expected KEY=VALUE")),
     }
 }
 
-/// Text that a terminal shows as it is: what somebody chose must neither move the cursor nor look like another line.
+/// Escapes control characters, so that untrusted text cannot move the terminal's cursor or fake another line.
 pub fn plain(text: &str) -> String {
     let shown = |c: char| {
         let escaped = c.escape_debug();
@@ -143,7 +143,7 @@ pub fn plain(text: &str) -> String {
     text.chars().map(shown).collect()
 }
 
-/// The same for text of several lines, which keeps them and its tabs.
+/// Like `escape`, but keeps line breaks and tabs.
 pub fn plain_lines(text: &str) -> String {
     let line = |line: &str| line.split('\t').map(plain).collect::<Vec<_>>().join("\t");
     text.replace("\r\n", "\n").split('\n').map(line).collect::<Vec<_>>().join("\n")

@@ -1,17 +1,17 @@
-//! A point in time, as people and other programs write it. Pure.
+//! Parses and formats points in time: dates, Unix timestamps and relative times.
 
 use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 use jiff::{Span, SpanRelativeTo};
 use meridian_types::Timestamp;
 
-/// What is taken, for messages.
+/// Examples of the accepted forms, for error messages.
 const FORMS: &str = "2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or milliseconds such as 1709553600";
 
-/// Reads a time: as [`absolute`] does, or `now`, or so long before or after it, such as `-5m` or `2 hours ago`.
+/// Parses a time in any form that [`parse_absolute`] accepts, `now`, or a relative time such as `-5m` or `2 hours ago`.
 ///
 /// # Errors
-/// What to write instead.
+/// Returns a message that describes the accepted forms.
 pub fn parse(text: &str, now: jiff::Timestamp) -> Result<Timestamp, String> {
     let text = text.trim();
     if text.eq_ignore_ascii_case("now") {
@@ -32,22 +32,22 @@ pub fn parse(text: &str, now: jiff::Timestamp) -> Result<Timestamp, String> {
     read(text, &format!("expected now, -5m, {FORMS}"))
 }
 
-/// Reads a date, or a date and time of day, in UTC where no offset is given; or a number that counts from 1970.
+/// Parses a date, a date and time (UTC if it has no offset), or a Unix timestamp.
 ///
 /// # Errors
-/// What to write instead.
+/// Returns a message that describes the accepted forms.
 pub fn absolute(text: &str) -> Result<Timestamp, String> {
     read(text.trim(), &format!("expected {FORMS}"))
 }
 
-/// Milliseconds since 1970 as a time in UTC, to the second.
+/// Formats Unix milliseconds as a UTC time with second precision.
 pub fn text(ms: u64) -> String {
     let moment = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     moment.map_or_else(|| ms.to_string(), |moment| moment.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
 }
 
 fn read(text: &str, forms: &str) -> Result<Timestamp, String> {
-    // Eight digits are a date where they can be one: as seconds they would all be in 1970.
+    // Prefer to read eight digits as a date, because as Unix seconds they would be in the early 1970s.
     let date = Some(text).filter(|text| text.len() == 8).and_then(|text| text.parse::<Date>().ok());
     if let Some(date) = date.filter(|date| date.year() >= 1970) {
         let midnight = date.to_zoned(TimeZone::UTC).map_err(|_| format!("invalid time {text:?}: {forms}"))?;
@@ -73,8 +73,8 @@ fn since_1970(text: &str, moment: jiff::Timestamp) -> Result<Timestamp, String> 
     ms.map(Timestamp).map_err(|_| format!("invalid time {text:?}: times before 1970 are not supported"))
 }
 
-/// Seconds, milliseconds, microseconds or nanoseconds since 1970, told apart by their size: each unit reaches from 1973, where the
-/// next one begins, to the year 5138. Seconds may have a fraction.
+/// Parses Unix seconds, milliseconds, microseconds or nanoseconds, distinguished by magnitude. Each unit covers the
+/// years 1973 to 5138. Seconds may have a fraction.
 fn counted(text: &str) -> Option<Timestamp> {
     const SECONDS: u64 = 100_000_000_000;
     const MILLIS: u64 = SECONDS * 1000;

@@ -1,4 +1,4 @@
-//! Names like one that is not there: it may be mistyped. Only what the caller may see is proposed.
+//! Adds "did you mean" suggestions to not-found errors. Only names that the caller can see are suggested.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use crate::exit::Failure;
 
 /// The minimum similarity, from 0 to 1, at which a valid word counts as a typo of a keyword: about one wrong letter in seven.
 const SLIP: f64 = 0.8;
-/// A refusal waits no longer for a proposal.
+/// Maximum time that an error is delayed to look up suggestions.
 pub const ANSWER_WITHIN: Duration = Duration::from_millis(900);
 
-/// An error that may be a node's refusal.
+/// An error that may carry a node's rejection reason.
 pub trait MayBeRefusal: Into<Failure> {
-    /// The node's reason, if it is one.
+    /// Returns the reason if a node rejected the request.
     fn reason(&self) -> Option<Reason>;
 }
 
@@ -57,17 +57,17 @@ impl MayBeRefusal for GroupError {
     }
 }
 
-/// Whether a word is probably another one that was mistyped.
+/// Returns whether `word` is probably a misspelling of `intended`.
 pub fn is_slip(word: &str, meant: &str) -> bool {
     word != meant && strsim::normalized_damerau_levenshtein(&word.to_lowercase(), meant) >= SLIP
 }
 
-/// A region that is not there.
+/// Builds the error for a region that does not exist.
 pub fn no_region(name: &str, regions: &[&str]) -> Failure {
     meridian_sdk::settings::cluster_file::unknown_region(name, regions).into()
 }
 
-/// What was asked of a stream; see [`refused`].
+/// Converts the result of a request about a stream; see [`stream_failure`].
 pub async fn stream<T>(
     admin: &Admin,
     name: &str,
@@ -79,7 +79,7 @@ pub async fn stream<T>(
     }
 }
 
-/// What is said of an error with a stream: where that is not there, with those of like names.
+/// Converts an error about a stream, and suggests similar names if the stream does not exist.
 pub async fn refused(admin: &Admin, name: &str, error: impl MayBeRefusal) -> Failure {
     let is_missing = error.reason() == Some(Reason::StreamNotFound);
     let mut failure: Failure = error.into();
@@ -90,7 +90,7 @@ pub async fn refused(admin: &Admin, name: &str, error: impl MayBeRefusal) -> Fai
     failure
 }
 
-/// What was asked of a consumer group: its name may be mistyped, or its stream's.
+/// Converts the result of a request about a consumer group, and suggests similar group or stream names.
 pub async fn group<T>(
     admin: &Admin,
     stream: &str,
@@ -110,8 +110,8 @@ pub async fn group<T>(
     Err(failure)
 }
 
-/// What was asked of a grant, or of a key for its principal. An account or a tenant that is not there may be mistyped, and the refusal
-/// says how to make it.
+/// Converts the result of a request about a grant or an API key, and suggests similar names for an unknown service
+/// account or tenant.
 pub async fn grant<T>(admin: &Admin, grant: &Grant, answer: Result<T, SdkError>) -> Result<T, Failure> {
     let error = match answer {
         Ok(answer) => return Ok(answer),
@@ -139,9 +139,9 @@ pub async fn grant<T>(admin: &Admin, grant: &Grant, answer: Result<T, SdkError>)
     Err(failure)
 }
 
-/// Adds those that are like a name to what is said.
+/// Adds the candidates that resemble `name` to the failure's message.
 pub fn propose(failure: &mut Failure, name: &str, known: &[String]) {
-    // What is said of the request stands on a line of its own.
+    // Append to the first line, because the request ID follows on its own line.
     let first = failure.message.find('\n').unwrap_or(failure.message.len());
     failure.message.insert_str(first, &among(name, known.iter().map(String::as_str)));
 }

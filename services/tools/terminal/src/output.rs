@@ -1,4 +1,4 @@
-//! Standard output. A reader that went away (`| head`) ends a command quietly.
+//! Writes to standard output. If the reader closes the pipe, as in `| head`, the command exits quietly.
 
 use std::fmt;
 use std::io::{self, IsTerminal as _, Write};
@@ -14,12 +14,12 @@ pub fn line(text: impl fmt::Display) -> Result<(), Failure> {
     writeln!(io::stdout().lock(), "{text}").map_err(failed)
 }
 
-/// Prints text that has its own line ends.
+/// Prints text without adding a newline.
 pub fn text(text: &str) -> Result<(), Failure> {
     io::stdout().lock().write_all(text.as_bytes()).map_err(failed)
 }
 
-/// Prints a file that has others' text: as it is, but a terminal gets no control characters.
+/// Prints untrusted file contents unchanged, or with control characters escaped if stdout is a terminal.
 pub fn file(bytes: &[u8]) -> Result<(), Failure> {
     if io::stdout().is_terminal() {
         return text(&human::plain_lines(&String::from_utf8_lossy(bytes)));
@@ -27,18 +27,18 @@ pub fn file(bytes: &[u8]) -> Result<(), Failure> {
     io::stdout().lock().write_all(bytes).map_err(failed)
 }
 
-/// Lines for people that are printed together, or put elsewhere.
+/// A buffer of text lines that are printed or saved together.
 #[derive(Debug, Default)]
 pub struct Page(String);
 
 impl Page {
-    /// Adds a line.
+    /// Appends a line.
     pub fn line(&mut self, text: impl fmt::Display) {
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = fmt::Write::write_fmt(&mut self.0, format_args!("{text}\n"));
     }
 
-    /// All lines, each with its end.
+    /// Returns all lines, each ending in a newline.
     pub fn text(&self) -> &str {
         &self.0
     }
@@ -50,13 +50,13 @@ pub fn json(value: &impl serde::Serialize) -> Result<(), Failure> {
     line(text)
 }
 
-/// Waits until nobody reads standard output any more: who has nothing to print would not notice.
+/// Completes when the reader closes stdout, which a command with nothing to print would not notice otherwise.
 pub async fn reader_gone() {
     let (gone, told) = tokio::sync::oneshot::channel();
-    // A thread of its own, which ends with the process: this wait cannot be cancelled.
+    // `poll` cannot be cancelled, so it runs on a detached thread that ends with the process.
     std::thread::spawn(move || {
         let stdout = io::stdout();
-        // Errors and the other end's going are told unasked.
+        // Errors and hang-ups are reported even with an empty event mask.
         let mut watched = [PollFd::new(&stdout, PollFlags::empty())];
         while poll(&mut watched, None) == Err(Errno::INTR) {}
         if !watched[0].revents().is_empty() {
@@ -68,7 +68,7 @@ pub async fn reader_gone() {
     }
 }
 
-/// What a failed write to stdout means.
+/// Converts a stdout write error to a `Failure`. A broken pipe counts as success.
 pub fn failed(error: io::Error) -> Failure {
     if error.kind() == io::ErrorKind::BrokenPipe {
         return Failure { exit: Exit::Ok, message: String::new() };

@@ -1,4 +1,4 @@
-//! Files that only their user can read: keys, and what says where they are.
+//! Reads and writes files that only their owner may read, such as keys and the contexts file.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
@@ -9,19 +9,19 @@ use meridian_files::Readers;
 
 use crate::exit::Failure;
 
-/// Makes a new file. One that is there stays as it is, and that is an error.
+/// Creates a new file with mode 0600. Fails if the file exists.
 pub fn create(path: &Path) -> Result<File, Failure> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     file.map_err(|error| failed(path, &error))
 }
 
-/// Writes a file whole or not at all, and makes its folder.
+/// Replaces a file atomically, creating its directory if needed.
 pub fn replace(path: &Path, text: &str) -> Result<(), Failure> {
     make_folder(path)?;
     meridian_files::replace(path, text.as_bytes(), Readers::Owner).map_err(|error| failed(path, &error))
 }
 
-/// Makes the folder that a file is to lie in.
+/// Creates the parent directory of `path` with mode 0700.
 pub fn make_folder(path: &Path) -> Result<(), Failure> {
     let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) else { return Ok(()) };
     let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);

@@ -1,4 +1,4 @@
-//! Asking before what cannot be undone.
+//! Confirmation prompts for operations that cannot be undone.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read as _, Seek as _, stderr, stdin};
@@ -11,15 +11,15 @@ use nix::sys::socket::{MsgFlags, recv};
 
 use crate::exit::Failure;
 
-/// How long an answer may take to come through a pipe, in milliseconds. Whoever pipes one in has it ready.
+/// Time to wait for piped input. A script that pipes in an answer has it ready immediately.
 const PIPED_WITHIN: u16 = 500;
 
-/// Whether somebody is there to answer: scripts mean what they say.
+/// Returns whether a user is at the terminal. Scripts are not prompted.
 pub fn can_ask() -> bool {
     stdin().is_terminal() && stderr().is_terminal()
 }
 
-/// Goes on only with a yes.
+/// Prompts the user, and fails unless the answer is yes.
 pub fn confirm(question: &str) -> Result<(), Failure> {
     eprint!("{question} [y/N] ");
     let mut answer = String::new();
@@ -30,7 +30,7 @@ pub fn confirm(question: &str) -> Result<(), Failure> {
     }
 }
 
-/// Where nobody can be asked: a no that is piped in is one all the same.
+/// Fails if "no" was piped to a non-interactive command.
 pub fn heed_no() -> Result<(), Failure> {
     match peek() {
         Ok(answer) if is_no(&answer) => Err(Failure::input(
@@ -41,7 +41,8 @@ pub fn heed_no() -> Result<(), Failure> {
     }
 }
 
-/// What standard input has first. It stays there: in a loop it may be what the next commands are to read.
+/// Returns the first bytes of stdin without consuming them, because later commands in a shell loop may need to read
+/// them.
 fn peek() -> io::Result<Vec<u8>> {
     let stdin = stdin();
     let mut file = File::from(stdin.as_fd().try_clone_to_owned()?);
@@ -72,7 +73,7 @@ fn is_yes(answer: &str) -> bool {
     ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
 }
 
-/// Whether the first line is a no.
+/// Returns whether the first line is `n` or `no`.
 fn is_no(input: &[u8]) -> bool {
     let line = input.split(|byte| *byte == b'\n').next().unwrap_or_default();
     ["n", "no"].iter().any(|no| line.trim_ascii().eq_ignore_ascii_case(no.as_bytes()))

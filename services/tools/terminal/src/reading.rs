@@ -1,4 +1,4 @@
-//! How far a verification is: a bar on a terminal, else a line every few seconds. On stderr.
+//! Shows the progress of a verification on stderr: a bar on a terminal, or a line every few seconds otherwise.
 
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
@@ -45,7 +45,7 @@ impl Reading {
         self.show_part(progress.events, progress.of, progress.bytes);
     }
 
-    /// So much of the whole is done, for which so many bytes were read.
+    /// Reports that `done` of `total` units are complete and `bytes` have been read.
     pub fn show_part(&self, done: u64, of: u64, bytes: u64) {
         let rate = bytes as f64 / self.begun.elapsed().as_secs_f64().max(0.001);
         let message = format!("{} read, {}/s", human::bytes(bytes), human::bytes(rate as u64));
@@ -70,7 +70,7 @@ impl Reading {
     }
 }
 
-/// A last frame may go on past the end of what is compared.
+/// Clamps to 100, because the last frame can extend past the compared range.
 fn percent(done: u64, of: u64) -> u64 {
     (done.saturating_mul(100) / of.max(1)).min(100)
 }

@@ -1,4 +1,4 @@
-//! Being told to end: by Ctrl-C, or by SIGTERM as service managers do it.
+//! Handles Ctrl-C, and SIGTERM as sent by service managers.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -9,10 +9,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::exit::{Exit, Failure, end_at_once, end_terminated};
 
-/// For how long a client command may go on after a signal: whoever reads its output may have stopped.
+/// Time after a signal before a client command is forced to exit, since it may be blocked writing its output.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The first signal that came; a second one ends the process at once.
+/// Records the first signal. A second signal exits the process immediately.
 #[derive(Clone)]
 pub struct Signals {
     stop: CancellationToken,
@@ -20,12 +20,13 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Listens from now on, for a command that ends within moments.
+    /// Starts listening for a command that exits promptly. The process is terminated after `GRACE_PERIOD`.
     pub fn listen() -> Result<Self, Failure> {
         Self::new(CancellationToken::new(), Some(PATIENCE))
     }
 
-    /// The same for one that takes its time: cancels this with the first signal.
+    /// Starts listening for a command that shuts down slowly. The first signal cancels `stop`, and there is no
+    /// deadline.
     pub fn stopping(stop: CancellationToken) -> Result<Self, Failure> {
         Self::new(stop, None)
     }
@@ -59,12 +60,12 @@ impl Signals {
         Ok(signals)
     }
 
-    /// How the command is to end, if a signal has come.
+    /// Returns the exit code for the first signal, if one has arrived.
     pub fn came(&self) -> Option<Exit> {
         self.first.get().copied()
     }
 
-    /// Waits for a signal.
+    /// Waits for a signal and returns its exit code.
     pub async fn wait(&self) -> Exit {
         self.stop.cancelled().await;
         self.came().unwrap_or(Exit::Interrupted)

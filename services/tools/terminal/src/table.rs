@@ -1,18 +1,18 @@
-//! Tables whose columns are as wide as what stands in them. A cell may be anybody's text. Pure.
+//! Formats text tables whose columns fit their contents. Cells may contain untrusted text and are escaped.
 
 use crate::human;
 use crate::output::Page;
 
-/// A column, by its heading.
+/// A column's heading and alignment.
 #[derive(Clone, Copy)]
 pub enum Column<'a> {
-    /// Words, to the left.
+    /// A left-aligned column.
     Text(&'a str),
-    /// Numbers, to the right.
+    /// A right-aligned column.
     Number(&'a str),
 }
 
-/// Adds a table to a page. An empty cell is shown as `-`, so that scripts can count columns.
+/// Appends a table to a page. An empty cell is shown as `-`, so that scripts can count columns.
 pub fn add(page: &mut Page, columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) {
     let shown = |cell: &str| if cell.is_empty() { "-".to_owned() } else { human::plain(cell) };
     let head = columns.iter().map(|(Column::Text(name) | Column::Number(name))| shown(&name.to_uppercase()));
@@ -32,7 +32,7 @@ pub fn add(page: &mut Page, columns: &[Column<'_>], rows: impl IntoIterator<Item
     }
 }
 
-/// A page that is one table.
+/// Returns a page that contains only the table.
 pub fn page(columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) -> Page {
     let mut page = Page::default();
     add(&mut page, columns, rows);

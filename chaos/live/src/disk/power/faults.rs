@@ -1,33 +1,33 @@
-//! What happens to the next syncs: they fail, take long, or stand still until they are let go.
+//! Rules that make syncs fail, slow down, block or have no effect.
 
 use std::path::Path;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// How syncs that were held end.
+/// The way in which blocked syncs complete when released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
-    /// They sync.
+    /// The syncs are performed.
     Sync,
-    /// They do not, and nobody is told: for callers that were killed meanwhile, who hear nothing any more.
+    /// The syncs report success without effect. Use this when their callers have been killed.
     Abandon,
 }
 
-/// What becomes of one sync.
+/// The result of applying the fault rules to one sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It syncs.
+    /// The sync is performed.
     Sync,
-    /// It fails with EIO; its blocks are lost to later syncs.
+    /// The sync fails with EIO, and later syncs do not write its blocks.
     Fail,
-    /// It answers, and did nothing.
+    /// The sync reports success without effect.
     Abandon,
 }
 
 #[derive(Debug, Default)]
 struct Rules {
-    /// Syncs of paths that contain this fail, so often.
+    /// Path pattern and remaining count of the syncs that must fail.
     fail: Option<(String, u32)>,
     failed: u64,
     slow: Option<(String, Duration)>,
@@ -35,11 +35,11 @@ struct Rules {
     lie: Option<String>,
     release: Option<Release>,
     held: u64,
-    /// Power is going: no sync has an effect any more, also none that is under way.
+    /// Set during a power loss, when no sync has an effect, including those in progress.
     going: bool,
 }
 
-/// The rules, and who waits because of them.
+/// The active fault rules, with a condition variable for blocked syncs.
 #[derive(Debug, Default)]
 pub struct SyncFaults {
     rules: Mutex<Rules>,
@@ -47,62 +47,62 @@ pub struct SyncFaults {
 }
 
 impl SyncFaults {
-    /// The next `times` syncs of paths that contain `part` fail.
+    /// Makes the next `times` syncs of paths that contain `pattern` fail.
     pub fn fail(&self, part: &str, times: u32) {
         self.rules.lock().fail = Some((part.to_owned(), times));
     }
 
-    /// How many failed so far.
+    /// Returns the number of injected failures.
     pub fn failed(&self) -> u64 {
         self.rules.lock().failed
     }
 
-    /// Syncs of paths that contain `part` take so much longer; none: no longer.
+    /// Delays syncs of paths that contain the given text. `None` removes the delay.
     pub fn slow(&self, slow: Option<(&str, Duration)>) {
         self.rules.lock().slow = slow.map(|(part, by)| (part.to_owned(), by));
     }
 
-    /// Syncs of paths that contain `part` answer at once and do nothing: a disk that lies.
+    /// Makes syncs of paths that contain `pattern` succeed immediately without effect.
     pub fn lie(&self, part: &str) {
         self.rules.lock().lie = Some(part.to_owned());
     }
 
-    /// Syncs are true again; those that lied did nothing all the same.
+    /// Stops ignoring syncs. Those already ignored remain without effect.
     pub fn tell_the_truth(&self) {
         self.rules.lock().lie = None;
     }
 
-    /// Syncs of paths that contain `part` stand still until [`SyncFaults::release`].
+    /// Blocks syncs of paths that contain `pattern` until [`SyncFaults::release`].
     pub fn hold(&self, part: &str) {
         let mut rules = self.rules.lock();
         (rules.hold, rules.release) = (Some(part.to_owned()), None);
     }
 
-    /// How many stand still now.
+    /// Returns the number of syncs that are currently blocked.
     pub fn held(&self) -> u64 {
         self.rules.lock().held
     }
 
-    /// Lets go of those that stand still; no more are held.
+    /// Releases the blocked syncs and stops blocking new ones.
     pub fn release(&self, how: Release) {
         let mut rules = self.rules.lock();
         (rules.hold, rules.release) = (None, Some(how));
         self.changed.notify_all();
     }
 
-    /// No sync has an effect from now on, also none that is under way; and none waits.
+    /// Makes all syncs, including those in progress, return without blocking and without effect.
     pub fn power_goes(&self) {
         self.rules.lock().going = true;
         self.changed.notify_all();
     }
 
-    /// Power is back; nothing stands still.
+    /// Restores normal operation and clears the block rule.
     pub fn power_is_back(&self) {
         let mut rules = self.rules.lock();
         (rules.going, rules.hold) = (false, None);
     }
 
-    /// Whether a sync of this path may have to wait, and needs a thread of its own for that.
+    /// Returns whether a sync of `path` may be delayed or blocked, and so needs its own thread.
     pub fn may_wait(&self, path: &Path) -> bool {
         let path = path.to_string_lossy();
         let rules = self.rules.lock();
@@ -110,7 +110,7 @@ impl SyncFaults {
         hold || rules.slow.as_ref().is_some_and(|(part, _)| path.contains(part))
     }
 
-    /// What becomes of a sync of this path. Waits as long as the rules say.
+    /// Applies the rules to a sync of `path`, waiting as long as they require.
     pub fn fate(&self, path: &Path) -> Fate {
         let path = path.to_string_lossy();
         let mut rules = self.rules.lock();
@@ -152,7 +152,7 @@ impl SyncFaults {
 mod tests {
     use super::*;
 
-    /// What becomes of a sync that has begun when power goes.
+    /// Returns the outcome of a sync that is in progress when power is lost.
     fn within(prepare: impl FnOnce(&SyncFaults), has_begun: impl Fn(&SyncFaults) -> bool) -> Fate {
         let faults = SyncFaults::default();
         prepare(&faults);

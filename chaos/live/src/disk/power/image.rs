@@ -1,10 +1,7 @@
-//! What one file is before and after power is lost.
+//! Models the page cache of one file: what readers see, and what survives a power loss.
 //!
-//! Flows in: writes, truncations and syncs of a file. Flows out: what a reader sees (the page cache over the disk), and
-//! what is left when power goes. Must never let a write reach the backing file before a sync.
-//!
-//! As on Linux, a sync that fails does not keep its blocks for the next one: they read as written until they are pushed
-//! out of memory, and are never written back (fsyncgate).
+//! A write never reaches the backing file before a sync. As on Linux, the blocks of a failed sync are not retried: they
+//! stay readable while cached but are never written back (fsyncgate).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,59 +10,59 @@ use rand::{Rng, RngExt as _};
 
 /// The granularity of the page cache.
 pub const BLOCK: u64 = 4096;
-/// The granularity in which a disk writes.
+/// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
 type Block = Box<[u8; BLOCK as usize]>;
 
-/// The disk under a file: what survives.
+/// The durable storage beneath a file's page cache.
 pub trait Durable {
-    /// Reads as much as there is; the rest of `buf` stays.
+    /// Reads the available bytes and leaves the rest of `buf` unchanged.
     fn read(&self, buf: &mut [u8], at: u64) -> io::Result<()>;
-    /// Writes.
     fn write(&mut self, bytes: &[u8], at: u64) -> io::Result<()>;
-    /// Cuts or extends with zeros.
+    /// Truncates the file or extends it with zeros.
     fn set_len(&mut self, len: u64) -> io::Result<()>;
-    /// Everything above is on the disk.
+    /// Makes all previous changes durable.
     fn sync(&mut self) -> io::Result<()>;
 }
 
-/// What power loss leaves of the blocks that were not synced.
+/// The unsynced blocks that a power loss discards.
 #[derive(Debug)]
 pub enum Loss<'a, R> {
-    /// None of them.
+    /// Every unsynced block.
     All,
-    /// Any of them, some torn within: a disk writes in whatever order it likes.
+    /// A random subset, with some blocks torn, because a disk may reorder writes.
     Some(&'a mut R),
 }
 
 /// The page cache of one file.
 #[derive(Debug)]
 pub struct Image {
-    /// The file's length as programs see it.
+    /// File length as seen by readers.
     len: u64,
-    /// Its length on the disk.
+    /// File length on disk.
     synced_len: u64,
-    /// What is on the disk from here on was cut off since, and is not seen any more.
+    /// Lowest length that the file was truncated to since the last sync, or `u64::MAX`. Disk content beyond it is
+    /// hidden.
     cut_at: u64,
-    /// Written and not synced.
+    /// Blocks that are written but not synced.
     dirty: BTreeMap<u64, Block>,
-    /// Of a sync that failed: seen, and never written.
+    /// Blocks of a failed sync, which stay readable but are never written.
     lost: BTreeMap<u64, Block>,
 }
 
 impl Image {
-    /// Of a file that has this length on the disk.
+    /// Creates an empty cache for a file of `len` bytes.
     pub fn new(len: u64) -> Self {
         Self { len, synced_len: len, cut_at: u64::MAX, dirty: BTreeMap::new(), lost: BTreeMap::new() }
     }
 
-    /// The file's length as programs see it.
+    /// Returns the file length as seen by readers.
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Whether the disk holds all that programs see.
+    /// Returns whether the disk has everything that readers see.
     pub fn is_synced(&self) -> bool {
         self.dirty.is_empty()
             && self.lost.is_empty()
@@ -73,7 +70,7 @@ impl Image {
             && self.cut_at == u64::MAX
     }
 
-    /// Bytes that wait for a sync.
+    /// Returns the size of the dirty blocks.
     pub fn dirty_bytes(&self) -> u64 {
         self.dirty.len() as u64 * BLOCK
     }
@@ -85,7 +82,7 @@ impl Image {
             return Ok(Vec::new());
         }
         let mut bytes = vec![0; (end - at) as usize];
-        // The disk first, in one piece; what is newer in memory over it.
+        // Read from disk in one piece, then overlay the cached blocks.
         let on_disk = end.min(self.synced_len).min(self.cut_at).saturating_sub(at) as usize;
         disk.read(&mut bytes[..on_disk], at)?;
         for blocks in [&self.lost, &self.dirty] {
@@ -99,7 +96,7 @@ impl Image {
         Ok(bytes)
     }
 
-    /// Writes into memory.
+    /// Writes to the cache only.
     pub fn write(&mut self, disk: &impl Durable, bytes: &[u8], at: u64) -> io::Result<()> {
         let end = at + bytes.len() as u64;
         for number in at / BLOCK..end.div_ceil(BLOCK) {
@@ -121,7 +118,7 @@ impl Image {
         Ok(())
     }
 
-    /// Cuts or extends, in memory.
+    /// Truncates or extends the file in the cache only.
     pub fn set_len(&mut self, len: u64) {
         if len < self.len {
             for blocks in [&mut self.dirty, &mut self.lost] {
@@ -135,7 +132,7 @@ impl Image {
         self.len = len;
     }
 
-    /// Moves everything to the disk.
+    /// Writes the dirty blocks and the length to disk.
     pub fn sync(&mut self, disk: &mut impl Durable) -> io::Result<()> {
         self.apply_len(disk, self.len)?;
         for (number, block) in std::mem::take(&mut self.dirty) {
@@ -144,12 +141,12 @@ impl Image {
         disk.sync()
     }
 
-    /// A sync that fails: nothing is written, nor will be.
+    /// Simulates a failed sync: the dirty blocks will never be written.
     pub fn fail_sync(&mut self) {
         self.lost.append(&mut self.dirty);
     }
 
-    /// Power is lost: what is left is on the disk, and nothing but that is seen from now on.
+    /// Simulates a power loss: writes the surviving blocks and clears the cache.
     pub fn lose_power(&mut self, disk: &mut impl Durable, loss: Loss<'_, impl Rng>) -> io::Result<()> {
         if let Loss::Some(rng) = loss {
             let len =
@@ -184,7 +181,7 @@ impl Image {
     }
 }
 
-/// As much of a block as lies within the file.
+/// Writes the part of `block` that lies within a file of `len` bytes.
 fn write_block(disk: &mut impl Durable, number: u64, block: &[u8], len: u64) -> io::Result<()> {
     let start = number * BLOCK;
     let within = (len.saturating_sub(start) as usize).min(block.len());

@@ -1,4 +1,4 @@
-//! The page cache against a model: a vector for what is seen, a vector for what was synced last.
+//! Tests the page cache against a model of two byte vectors: the visible content and the last synced content.
 
 use proptest::prelude::*;
 use rand::SeedableRng as _;

@@ -1,11 +1,11 @@
-//! A disk that loses power on command: a pass-through file system that keeps what was not synced in memory alone.
+//! A pass-through FUSE file system that simulates power loss by keeping unsynced data only in memory.
 //!
-//! Flows in: a backing folder and a mount point. Flows out: a file system on which what a program sees and what would
-//! survive differ as they do under a kernel's page cache, and a handle to make power go, syncs fail, or syncs stand
-//! still. Must never write to the backing folder what was not synced: what lies there is what survives.
+//! Unsynced writes never reach the backing directory, so its content is exactly what survives. Syncs can also be made
+//! to fail, slow down or block.
 //!
-//! O_DIRECT reads see unsynced writes, as on Linux, where they are written back first; a disk's own cache may hold them
-//! still, so they are not durable. Permissions are durable at once; links, attributes and devices are not supported.
+//! O_DIRECT reads see unsynced writes, as on Linux, where they are written back first. They are still not durable,
+//! because a disk's own cache may hold them. Permission changes are durable immediately. Links, extended attributes and
+//! devices are not supported.
 
 mod faults;
 mod image;
@@ -28,21 +28,21 @@ pub use faults::Release;
 use serve::Served;
 use tree::Tree;
 
-/// What mounts of ours are called in the machine's table; leftovers are found by it.
+/// File system name in the mount table, used to find leftover mounts.
 const NAME: &str = "mlive-power";
-/// A sync waits for the disk; others must not wait for it.
+/// Several threads, so that a sync waiting for the disk does not block other requests.
 const THREADS: usize = 4;
 
-/// What power loss takes.
+/// The unsynced data that a power loss discards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
     /// Everything that was not synced.
     All,
-    /// Any of the blocks that were not synced, some torn, as the seed chooses.
+    /// A random subset of the unsynced blocks, some of them torn, chosen by this seed.
     Some(u64),
 }
 
-/// A mounted file system that can lose power. Dropped, it is unmounted.
+/// A mounted file system that can simulate power loss. It is unmounted on drop.
 #[derive(Debug)]
 pub struct PowerFs {
     tree: Arc<Tree>,
@@ -51,10 +51,10 @@ pub struct PowerFs {
 }
 
 impl PowerFs {
-    /// Mounts `backing` at `mount`; makes both if they are not there.
+    /// Mounts `backing` at `mount`, creating both directories if needed.
     ///
     /// # Errors
-    /// Without FUSE or root: [`Trouble::Skip`].
+    /// Returns [`ChaosError::Skip`] without FUSE or root.
     pub fn mount(backing: &Path, mount: &Path) -> Result<Self, Trouble> {
         if !Path::new("/dev/fuse").exists() || !rustix::process::geteuid().is_root() {
             return Err(Trouble::Skip("a file system of our own needs FUSE and root".to_owned()));
@@ -70,10 +70,10 @@ impl PowerFs {
         Ok(Self { tree, mount: mount.to_owned(), session: Some(session) })
     }
 
-    /// Unmounts what an interrupted run left.
+    /// Unmounts the file systems of an interrupted run.
     ///
     /// # Errors
-    /// The table of mounts cannot be read, or one cannot be unmounted.
+    /// Fails if the mount table cannot be read or an unmount fails.
     pub fn remove_leftovers() -> Result<(), Trouble> {
         let table = std::fs::read_to_string("/proc/self/mounts").context("the table of mounts")?;
         for line in table.lines() {
@@ -85,21 +85,21 @@ impl PowerFs {
         Ok(())
     }
 
-    /// Where programs see it.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.mount
     }
 
-    /// Power is about to be lost, and whoever had files open here was killed just now: a sync that is under way does
-    /// nothing any more. Without this a process that dies within a sync is gone only after that is done.
+    /// Turns in-progress syncs into no-ops. Call it right after killing the processes that use this file system;
+    /// otherwise a process killed during a sync exits only after the sync has completed.
     pub fn power_goes(&self) {
         self.tree.faults.power_goes();
     }
 
-    /// Power is lost: what was not synced is gone. Whoever had files open here must be gone too.
+    /// Discards unsynced data. All processes with files open here must have exited.
     ///
     /// # Errors
-    /// The backing folder fails.
+    /// Fails on an I/O error in the backing directory.
     pub fn lose_power(&self, loss: Loss) -> Result<(), Trouble> {
         let mut rng = match loss {
             Loss::All => None,
@@ -110,52 +110,52 @@ impl PowerFs {
         lost.context(format!("power loss of {}", self.mount.display()))
     }
 
-    /// The next `times` syncs of paths that contain `part` fail with EIO.
+    /// Makes the next `times` syncs of paths that contain `pattern` fail with EIO.
     pub fn fail_syncs(&self, part: &str, times: u32) {
         self.tree.faults.fail(part, times);
     }
 
-    /// How many syncs were made to fail.
+    /// Returns the number of injected sync failures.
     pub fn failed_syncs(&self) -> u64 {
         self.tree.faults.failed()
     }
 
-    /// Syncs of paths that contain the text take so much longer; none: as long as the disk does.
+    /// Delays syncs of paths that contain the given text. `None` removes the delay.
     pub fn slow_syncs(&self, slow: Option<(&str, Duration)>) {
         self.tree.faults.slow(slow);
     }
 
-    /// Syncs of paths that contain `part` answer and do nothing: what no program can survive, and every check must see.
+    /// Makes syncs of paths that contain `pattern` succeed without effect. No application can survive this, so the
+    /// checks must detect it.
     pub fn lie_about_syncs(&self, part: &str) {
         self.tree.faults.lie(part);
     }
 
-    /// Syncs do what they say again.
     pub fn tell_the_truth(&self) {
         self.tree.faults.tell_the_truth();
     }
 
-    /// Syncs of paths that contain `part` stand still until they are released.
+    /// Blocks syncs of paths that contain `pattern` until `release_syncs` is called.
     pub fn hold_syncs(&self, part: &str) {
         self.tree.faults.hold(part);
     }
 
-    /// How many stand still.
+    /// Returns the number of syncs that are currently blocked.
     pub fn held_syncs(&self) -> u64 {
         self.tree.faults.held()
     }
 
-    /// Lets go of those.
+    /// Unblocks all blocked syncs.
     pub fn release_syncs(&self, how: Release) {
         self.tree.faults.release(how);
     }
 
-    /// Bytes that power loss would take now, of files whose path contains `part`.
+    /// Returns the unsynced bytes of files whose path contains `pattern`.
     pub fn unsynced_bytes(&self, part: &str) -> u64 {
         self.tree.unsynced_bytes(part)
     }
 
-    /// Syncs of files so far.
+    /// Returns the number of file syncs so far.
     pub fn syncs(&self) -> u64 {
         self.tree.syncs()
     }

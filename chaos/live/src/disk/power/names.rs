@@ -1,8 +1,8 @@
-//! Names in directories, durable only once their directory was synced.
+//! Tracks directory entries, which become durable only when their directory is synced.
 //!
-//! Everything is done at once in the backing folder, with a note of how to undo it; syncing a directory forgets its
-//! notes, power loss carries out those that are left, newest first. What a note still needs lies in a folder of its own
-//! that no program sees. Strict as POSIX, stricter than ext4: syncing a file does not make its own name durable.
+//! Each change is applied to the backing directory immediately and recorded in an undo log. Syncing a directory
+//! discards its undo records; power loss applies the remaining ones, newest first. Files needed for an undo are kept in
+//! a hidden directory. This follows POSIX and is stricter than ext4: syncing a file does not make its name durable.
 
 use std::collections::HashMap;
 use std::fs;
@@ -10,34 +10,34 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// Where removed and replaced files lie until their removal is durable.
+/// Hidden directory that holds removed and replaced files until their removal is durable.
 pub const KEPT: &str = ".power-kept";
 
-/// How a change is undone.
+/// The action that reverts one name change.
 #[derive(Debug)]
 enum Undo {
-    /// Something was made.
+    /// Reverts the creation of a file or directory.
     Remove(PathBuf),
-    /// Something was removed, or replaced by another.
+    /// Reverts the removal or replacement of a file.
     PutBack { kept: PathBuf, path: PathBuf },
-    /// Something was renamed.
+    /// Reverts a rename.
     RenameBack { from: PathBuf, to: PathBuf },
-    /// An empty folder was removed.
+    /// Reverts the removal of an empty directory.
     MakeFolder(PathBuf),
 }
 
-/// The tree's names: which inode is where, and what would be undone. Paths are relative to the backing folder.
+/// Maps inodes to paths and holds the undo log. Paths are relative to the backing directory.
 #[derive(Debug)]
 pub struct Names {
     root: PathBuf,
     paths: HashMap<u64, PathBuf>,
-    /// Oldest first, with the directory whose sync makes each durable.
+    /// Undo records, oldest first, each with the directory whose sync discards it.
     undos: Vec<(PathBuf, Undo)>,
     kept: u64,
 }
 
 impl Names {
-    /// Of a backing folder.
+    /// Creates a table for the backing directory `root`.
     pub fn new(root: &Path) -> io::Result<Self> {
         let kept = root.join(KEPT);
         if kept.exists() {
@@ -47,24 +47,24 @@ impl Names {
         Ok(Self { root: root.to_owned(), paths: HashMap::new(), undos: Vec::new(), kept: 0 })
     }
 
-    /// Where something is on the machine.
+    /// Resolves `path` against the backing directory.
     pub fn real(&self, path: &Path) -> PathBuf {
         self.root.join(path)
     }
 
-    /// Where an inode is.
+    /// Returns the path of `inode`, if it is known.
     pub fn path(&self, inode: u64) -> Option<PathBuf> {
         self.paths.get(&inode).cloned()
     }
 
-    /// Remembers where an inode is, and gives it.
+    /// Records the inode at `path` and returns it with its metadata.
     pub fn remember(&mut self, path: &Path) -> io::Result<(u64, fs::Metadata)> {
         let metadata = fs::symlink_metadata(self.real(path))?;
         self.paths.insert(metadata.ino(), path.to_owned());
         Ok((metadata.ino(), metadata))
     }
 
-    /// Something was made there.
+    /// Records that `path` was created.
     pub fn made(&mut self, path: &Path) {
         self.note(path, Undo::Remove(path.to_owned()));
     }
@@ -76,14 +76,14 @@ impl Names {
         Ok(())
     }
 
-    /// Removes an empty folder.
+    /// Removes an empty directory.
     pub fn remove_folder(&mut self, path: &Path) -> io::Result<()> {
         fs::remove_dir(self.real(path))?;
         self.note(path, Undo::MakeFolder(path.to_owned()));
         Ok(())
     }
 
-    /// Renames, replacing what is there.
+    /// Renames `from` to `to`, replacing any existing file.
     pub fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         if self.real(to).is_file() {
             let kept = self.keep(to)?;
@@ -95,7 +95,7 @@ impl Names {
         Ok(())
     }
 
-    /// A directory was synced. Gives the inodes whose last bytes went with that.
+    /// Makes the changes in `directory` durable. Returns the inodes that this deleted permanently.
     pub fn sync(&mut self, directory: &Path) -> io::Result<Vec<u64>> {
         let mut gone = Vec::new();
         let (durable, left) =
@@ -112,7 +112,7 @@ impl Names {
         Ok(gone)
     }
 
-    /// Power is lost: names go back to what was synced. Gives the inodes that are gone.
+    /// Reverts all unsynced name changes. Returns the inodes that no longer exist.
     pub fn lose_power(&mut self) -> io::Result<Vec<u64>> {
         let mut gone = Vec::new();
         while let Some((_, undo)) = self.undos.pop() {
@@ -125,7 +125,7 @@ impl Names {
                             gone.push(metadata.ino());
                             fs::remove_file(real)?;
                         }
-                        // It was moved to a directory that was synced.
+                        // The entry was moved to a directory that has been synced.
                         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                         Err(error) => return Err(error),
                     }
@@ -151,7 +151,7 @@ impl Names {
         self.undos.push((directory, undo));
     }
 
-    /// Moves a file out of sight. Who has it open goes on.
+    /// Moves a file to the trash directory. Open handles stay valid.
     fn keep(&mut self, path: &Path) -> io::Result<PathBuf> {
         self.kept += 1;
         let kept = Path::new(KEPT).join(self.kept.to_string());
@@ -160,7 +160,7 @@ impl Names {
         Ok(kept)
     }
 
-    /// Follows what was renamed, and all that is in it.
+    /// Updates the recorded paths after a rename, including those of descendants.
     fn moved(&mut self, from: &Path, to: &Path) {
         for path in self.paths.values_mut() {
             if let Ok(rest) = path.strip_prefix(from) {

@@ -1,4 +1,4 @@
-//! FUSE's requests to the tree's operations, and back. No decisions.
+//! Translates FUSE requests into operations on the file tree.
 
 use std::ffi::OsStr;
 use std::fs::Metadata;
@@ -17,13 +17,13 @@ use fuser::{
 use super::names::KEPT;
 use super::tree::{ROOT, Tree};
 
-/// Nothing is remembered by the kernel: after power loss it would be wrong.
+/// Disables kernel caching of entries and attributes, which would be stale after a power loss.
 const TTL: Duration = Duration::ZERO;
 const O_TRUNC: i32 = 0o1000;
 const O_DSYNC: i32 = 0o10000;
 const FALLOC_KEEP_SIZE: i32 = 1;
 
-/// A tree as FUSE sees it.
+/// Implements FUSE's `Filesystem` for a file tree.
 pub struct Served(pub Arc<Tree>);
 
 fn attributes(metadata: &Metadata, len: u64, inode: u64) -> FileAttr {
@@ -77,7 +77,7 @@ impl Served {
         }
     }
 
-    /// A sync that may have to wait gets a thread of its own, so that all else goes on.
+    /// Runs a sync, on its own thread if it may block, so that other requests continue.
     fn sync(
         &self,
         path: &Path,
@@ -166,7 +166,7 @@ impl Filesystem for Served {
 
     fn open(&self, _: &Request, inode: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         match self.0.open(inode.0, flags.0 & O_TRUNC != 0) {
-            // Without KEEP_CACHE: the kernel forgets what it read before power was lost.
+            // Omit KEEP_CACHE, so that the kernel drops pages read before a power loss.
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
             Err(error) => reply.error(errno(&error)),
         }
@@ -230,7 +230,7 @@ impl Filesystem for Served {
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        // To close is not to sync.
+        // Closing a file does not sync it.
         reply.ok();
     }
 

@@ -1,4 +1,4 @@
-//! The file system's state and operations, without FUSE: names, page caches, open files.
+//! The state and operations of the power-loss file system, independent of FUSE: names, page caches and open files.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
@@ -15,10 +15,10 @@ use super::faults::{Fate, SyncFaults};
 use super::image::{Durable, Image, Loss};
 use super::names::{KEPT, Names};
 
-/// The root's number in FUSE, whatever it is on the disk.
+/// FUSE's inode number for the root, regardless of the backing inode.
 pub const ROOT: u64 = 1;
 
-/// A file that is open, or has something unsynced: one page cache for all who have it open.
+/// A file that is open or has unsynced data. All its handles share one page cache.
 #[derive(Debug)]
 pub struct Cached {
     inode: u64,
@@ -26,7 +26,7 @@ pub struct Cached {
     image: Mutex<Image>,
 }
 
-/// The whole file system.
+/// The state of one mounted file system.
 #[derive(Debug)]
 pub struct Tree {
     names: Mutex<Names>,
@@ -34,7 +34,7 @@ pub struct Tree {
     handles: Mutex<HashMap<u64, Arc<Cached>>>,
     next: AtomicU64,
     syncs: AtomicU64,
-    /// What happens to syncs.
+    /// Fault rules applied to syncs.
     pub faults: SyncFaults,
 }
 
@@ -66,12 +66,12 @@ impl Durable for OnDisk<'_> {
 }
 
 fn not_found() -> io::Error {
-    // ENOENT; a kind alone has no number for the kernel.
+    // ENOENT. The kernel needs an errno, which an `ErrorKind` alone does not carry.
     io::Error::from_raw_os_error(2)
 }
 
 impl Tree {
-    /// Over a backing folder.
+    /// Creates a tree over the backing directory `root`.
     pub fn new(root: &Path) -> io::Result<Self> {
         Ok(Self {
             names: Mutex::new(Names::new(root)?),
@@ -83,7 +83,6 @@ impl Tree {
         })
     }
 
-    /// The path of an inode.
     pub fn path(&self, inode: u64) -> io::Result<PathBuf> {
         if inode == ROOT {
             return Ok(PathBuf::new());
@@ -91,12 +90,12 @@ impl Tree {
         self.names.lock().path(inode).ok_or_else(not_found)
     }
 
-    /// Where something is on the machine.
+    /// Resolves `path` against the backing directory.
     pub fn real(&self, path: &Path) -> PathBuf {
         self.names.lock().real(path)
     }
 
-    /// A name in a directory.
+    /// Returns the path of `name` in the directory `parent`.
     pub fn child(&self, parent: u64, name: &Path) -> io::Result<PathBuf> {
         if parent == ROOT && name == Path::new(KEPT) {
             return Err(not_found());
@@ -104,14 +103,14 @@ impl Tree {
         Ok(self.path(parent)?.join(name))
     }
 
-    /// Finds a name.
+    /// Returns the metadata and visible length of `name` in `parent`.
     pub fn lookup(&self, parent: u64, name: &Path) -> io::Result<(fs::Metadata, u64)> {
         let path = self.child(parent, name)?;
         let (inode, metadata) = self.names.lock().remember(&path)?;
         Ok((self.seen_len(inode, &metadata), metadata)).map(|(len, metadata)| (metadata, len))
     }
 
-    /// What is known of an inode, and its length as programs see it.
+    /// Returns an inode's metadata and visible length.
     pub fn metadata(&self, inode: u64) -> io::Result<(fs::Metadata, u64)> {
         let cached = self.caches.lock().get(&inode).cloned();
         let metadata = match &cached {
@@ -127,7 +126,7 @@ impl Tree {
         cached.map_or(metadata.len(), |cached| cached.image.lock().len())
     }
 
-    /// Opens a file.
+    /// Opens a file and returns its handle.
     pub fn open(&self, inode: u64, truncate: bool) -> io::Result<u64> {
         let cached = self.cached(inode)?;
         if truncate {
@@ -136,7 +135,7 @@ impl Tree {
         Ok(self.handle(cached))
     }
 
-    /// Makes a file and opens it.
+    /// Creates and opens a file.
     pub fn create(&self, parent: u64, name: &Path, mode: u32) -> io::Result<(u64, fs::Metadata)> {
         let path = self.child(parent, name)?;
         let file = {
@@ -150,17 +149,17 @@ impl Tree {
         let metadata = file.metadata()?;
         let cached = Cached { inode: metadata.ino(), file, image: Mutex::new(Image::new(0)) };
         let cached = Arc::new(cached);
-        // The number may have been another file's before.
+        // The inode number may be reused from a deleted file, so replace any old entry.
         self.caches.lock().insert(metadata.ino(), Arc::clone(&cached));
         Ok((self.handle(cached), metadata))
     }
 
-    /// Closes a handle. A page cache stays while anything in it is not synced.
+    /// Closes a handle. The page cache is kept while it has unsynced data.
     pub fn close(&self, handle: u64) {
         let Some(cached) = self.handles.lock().remove(&handle) else { return };
         let mut caches = self.caches.lock();
         let inode = cached.inode;
-        // The map's own, this one, and nobody else's.
+        // Two references mean that only the map and this function hold the file.
         if Arc::strong_count(&cached) <= 2 && cached.image.lock().is_synced() {
             caches.remove(&inode);
         }
@@ -189,28 +188,27 @@ impl Tree {
         Ok(cached)
     }
 
-    /// Reads.
     pub fn read(&self, handle: u64, at: u64, len: usize) -> io::Result<Vec<u8>> {
         let cached = self.of_handle(handle)?;
         let image = cached.image.lock();
         image.read(&OnDisk(&cached.file), at, len)
     }
 
-    /// Writes into memory; `through`: and syncs, as O_DSYNC asks.
+    /// Writes to the page cache, and also syncs if `dsync` (O_DSYNC) is set.
     pub fn write(&self, handle: u64, bytes: &[u8], at: u64, through: bool) -> io::Result<()> {
         let cached = self.of_handle(handle)?;
         cached.image.lock().write(&OnDisk(&cached.file), bytes, at)?;
         if through { self.sync(handle) } else { Ok(()) }
     }
 
-    /// Cuts or extends, in memory.
+    /// Truncates or extends a file in the page cache.
     pub fn set_len(&self, inode: u64, len: u64) -> io::Result<()> {
         let cached = self.cached(inode)?;
         cached.image.lock().set_len(len);
         Ok(())
     }
 
-    /// Extends where the file is shorter, as fallocate does.
+    /// Extends the file to at least `len` bytes, like fallocate.
     pub fn reach(&self, handle: u64, len: u64) -> io::Result<()> {
         let cached = self.of_handle(handle)?;
         let mut image = cached.image.lock();
@@ -220,18 +218,18 @@ impl Tree {
         Ok(())
     }
 
-    /// Changes permissions, at once.
+    /// Changes permissions. The change is durable immediately.
     pub fn set_mode(&self, inode: u64, mode: u32) -> io::Result<()> {
         fs::set_permissions(self.real(&self.path(inode)?), fs::Permissions::from_mode(mode))
     }
 
-    /// Where a handle's file is, for rules that name paths.
+    /// Returns the path of an open file, for matching against the fault rules.
     pub fn path_of_handle(&self, handle: u64) -> PathBuf {
         let inode = self.handles.lock().get(&handle).map(|cached| cached.inode);
         inode.and_then(|inode| self.names.lock().path(inode)).unwrap_or_default()
     }
 
-    /// Syncs a file, as the rules allow.
+    /// Syncs a file, subject to the fault rules.
     pub fn sync(&self, handle: u64) -> io::Result<()> {
         let cached = self.of_handle(handle)?;
         let fate = self.faults.fate(&self.path_of_handle(handle));
@@ -248,7 +246,7 @@ impl Tree {
         }
     }
 
-    /// Syncs a directory's names.
+    /// Makes a directory's entries durable.
     pub fn sync_folder(&self, inode: u64) -> io::Result<()> {
         let path = self.path(inode)?;
         if self.faults.fate(&path) == Fate::Fail {
@@ -266,7 +264,6 @@ impl Tree {
         }
     }
 
-    /// Makes a folder.
     pub fn make_folder(&self, parent: u64, name: &Path, mode: u32) -> io::Result<fs::Metadata> {
         let path = self.child(parent, name)?;
         let mut names = self.names.lock();
@@ -276,20 +273,20 @@ impl Tree {
         names.remember(&path).map(|(_, metadata)| metadata)
     }
 
-    /// Removes a file or an empty folder.
+    /// Removes a file or an empty directory.
     pub fn remove(&self, parent: u64, name: &Path, folder: bool) -> io::Result<()> {
         let path = self.child(parent, name)?;
         let mut names = self.names.lock();
         if folder { names.remove_folder(&path) } else { names.remove_file(&path) }
     }
 
-    /// Renames, replacing what is there.
+    /// Renames an entry, replacing any existing file.
     pub fn rename(&self, from: (u64, &Path), to: (u64, &Path)) -> io::Result<()> {
         let (from, to) = (self.child(from.0, from.1)?, self.child(to.0, to.1)?);
         self.names.lock().rename(&from, &to)
     }
 
-    /// Bytes that power loss would take, of paths that contain `part`.
+    /// Returns the unsynced bytes of files whose path contains `pattern`.
     pub fn unsynced_bytes(&self, part: &str) -> u64 {
         let cached: Vec<_> = self.caches.lock().values().cloned().collect();
         let names = self.names.lock();
@@ -299,18 +296,18 @@ impl Tree {
         cached.iter().filter(of).map(|cached| cached.image.lock().dirty_bytes()).sum()
     }
 
-    /// Syncs of files so far.
+    /// Returns the number of file syncs so far.
     pub fn syncs(&self) -> u64 {
         self.syncs.load(Ordering::Relaxed)
     }
 
-    /// Power is lost. Names first: a file whose name was never durable loses nothing more.
+    /// Simulates a power loss. Names are reverted first, so that files whose name was never durable are simply dropped.
     pub fn lose_power<R: Rng>(&self, mut rng: Option<&mut R>) -> io::Result<()> {
         let gone = self.names.lock().lose_power()?;
         self.forget(&gone);
         let mut caches = self.caches.lock();
         let mut all: Vec<_> = caches.values().cloned().collect();
-        // The same seed makes the same choices.
+        // Sort so that the same seed gives the same result.
         all.sort_by_key(|cached| cached.inode);
         for cached in all {
             let loss = match &mut rng {

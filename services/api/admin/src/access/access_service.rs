@@ -1,4 +1,4 @@
-//! Answers AccessService.
+//! Implements the RPCs of `AccessService`.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -22,7 +22,7 @@ use meridian_gateway::audit::request::NewKey;
 use meridian_gateway::gateway::caller::{Caller, KnownBy};
 use meridian_transport::connections::Connection;
 
-/// Grants that WhoAmI tells.
+/// Maximum number of grants in a `WhoAmI` response.
 const GRANTS: usize = 1000;
 
 /// Implements AccessService.
@@ -32,7 +32,7 @@ fn read<T: FromStr<Err: Display>>(text: &str) -> Result<T, ApiError> {
     text.parse().map_err(|error: T::Err| ApiError::new(Reason::InvalidArgument, error.to_string()))
 }
 
-/// A page's token names the last row of the page before; empty: there was none.
+/// Parses a page token, which names the last row of the previous page. Returns `None` for an empty token.
 fn read_token<T: FromStr>(token: &str) -> Result<Option<T>, ApiError> {
     let bad = |_| {
         ApiError::new(
@@ -77,10 +77,10 @@ fn key_message(key: &StoredKey) -> v1::ApiKey {
     }
 }
 
-/// Makes the holder of a key an owner of the cluster, beside those that it has.
+/// Stores `key` for `principal` and adds the principal to the cluster's owners.
 ///
 /// # Errors
-/// The catalog cannot be changed now, or refuses.
+/// Fails if the catalog is unavailable or rejects the change.
 pub async fn make_owner(gateway: &Gateway, key: &ApiKey, principal: PrincipalName) -> Result<(), ApiError> {
     gateway.raise_feature_level(FeatureLevel::Access).await?;
     let grant = Grant { principal: principal.clone(), resource: Resource::Cluster, role: Role::Owner };
@@ -96,15 +96,15 @@ pub async fn make_owner(gateway: &Gateway, key: &ApiKey, principal: PrincipalNam
     if !gateway.keeps_audit() {
         return made.await;
     }
-    // It comes from a file and not by a call.
+    // This change comes from a file and not from an RPC, so the audit record names the CLI command.
     let call = Some("auth new-owner".to_owned());
     let event = AuditEvent { call, on, details, ..gateway.audit_event(AuditStage::Requested) };
-    // Once in a cluster's life: the node's start is not to be larger for it.
+    // Boxed so that this rare operation does not enlarge the node's startup future.
     Box::pin(gateway.recorded(event, made, Ended::of)).await?
 }
 
 impl AccessApi {
-    /// Changes who may do what, and waits until the nodes in reach know of it. False: it was so already.
+    /// Commits an access change and waits until all reachable nodes have applied it. Returns `false` for a no-op.
     async fn change(&self, change: AccessChange) -> Result<bool, ApiError> {
         self.0.raise_feature_level(change.level()).await?;
         match self.0.commit_change(Change::ChangeAccess(change)).await? {
@@ -151,7 +151,7 @@ impl AccessApi {
             }
             (Some(named), _) => state.access().decide(&named, permission, &resource),
             (None, Some(own)) => state.access().decide(own, permission, &resource),
-            // Who is not asked for a name may do anything.
+            // Authentication is disabled, so everything is allowed.
             (None, None) => Ok(()),
         };
         Ok(match decided {
@@ -305,7 +305,7 @@ impl AccessApi {
         let after: Option<KeyId> = read_token(&request.page_token)?;
         let state = self.0.catalog().state();
         let rows = state.access().keys_after(after).map(|key| {
-            // What this node knows and the catalog not yet: that the caller uses a key, for one.
+            // Include uses that this node has not yet recorded in the catalog, such as the current call.
             let last_used = self.0.used_keys().seen(key.id).max(key.last_used);
             key_message(&StoredKey { last_used, ..StoredKey::clone(key) })
         });
@@ -316,7 +316,7 @@ impl AccessApi {
     async fn create_grant(&self, grant: Option<v1::Grant>) -> Result<v1::CreateGrantResponse, ApiError> {
         let grant = read_grant(grant)?;
         self.0.may(&grant.resource)?;
-        // The catalog refuses it, too, but the cluster's feature level would have been raised for it.
+        // The catalog also rejects an invalid grant, but only after the feature level has been raised for it.
         grant.check().map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))?;
         self.keep_tenant(&grant).await?;
         let created = self.change(AccessChange::CreateGrant(grant)).await?;
@@ -417,7 +417,7 @@ impl v1::access_service_server::AccessService for AccessApi {
         &self,
         request: Request<v1::CreateApiKeyRequest>,
     ) -> Result<Response<v1::CreateApiKeyResponse>, Status> {
-        // Where changes are recorded, the record has it.
+        // If auditing is on, the key id was chosen in advance and is already in the audit record.
         let chosen = request.extensions().get::<NewKey>().map(|key| key.0);
         let id = chosen.unwrap_or_else(|| KeyId(rand::random()));
         self.0.answer(self.create_key(request.get_ref(), id).await)

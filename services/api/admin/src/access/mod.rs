@@ -1,7 +1,6 @@
-//! AccessService: who may do what, as rows of the catalog.
+//! `AccessService`: manages tenants, service accounts, API keys and grants in the catalog.
 //!
-//! Flows in: names, roles and resources as text. Flows out: proposals for the catalog, and its rows in pages. Must never show a
-//! key's secret but to who made it.
+//! The secret of an API key is returned only to the caller that created it.
 
 pub mod access_service;
 pub mod new_key;

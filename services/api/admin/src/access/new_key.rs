@@ -1,5 +1,6 @@
-//! What the catalog keeps of a new API key: its hash, and once all nodes know SCRAM what that needs. Making a key raises no feature level for that:
-//! a node that has clients for it does.
+//! Builds the catalog row of a new API key: its hash and, once all nodes support SCRAM, its SCRAM verifiers.
+//!
+//! Creating a key does not raise the feature level for SCRAM. A node that accepts SCRAM clients does that.
 
 use std::time::Duration;
 
@@ -10,13 +11,13 @@ use meridian_wire::{ApiError, Reason};
 
 use meridian_gateway::Gateway;
 
-/// How often it is looked whether all nodes know SCRAM.
+/// Interval between attempts to enable SCRAM.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// Builds the catalog row for `key`, with SCRAM verifiers if the feature level allows them.
 ///
 /// # Errors
-/// The node ends.
+/// Fails if the node is shutting down.
 pub(super) async fn to_be_stored(
     gateway: &Gateway,
     key: &ApiKey,
@@ -36,13 +37,14 @@ pub(super) async fn to_be_stored(
     Ok(StoredKey { id, principal, hash, scram: scram.map(Box::new), created_at, expires_at, last_used: None })
 }
 
-/// Has keys that are made from now on sign in by SCRAM too. False: not yet, for a node does not know it or the catalog has no leader.
+/// Enables SCRAM for keys created from now on. Returns `false` if a node does not support SCRAM or the catalog has no
+/// leader.
 pub async fn allow_scram(gateway: &Gateway) -> bool {
     let raised = gateway.raise_feature_level(FeatureLevel::Scram).await;
     raised.inspect_err(|error| tracing::debug!(%error, "new API keys do not support SCRAM yet")).is_ok()
 }
 
-/// The same, until it is so.
+/// Retries [`Gateway::try_enable_scram`] until it succeeds.
 pub async fn until_scram_is_allowed(gateway: &Gateway) {
     while !allow_scram(gateway).await {
         tokio::time::sleep(AGAIN).await;

@@ -1,9 +1,9 @@
-//! Rows of the catalog in pages.
+//! Paginates catalog rows.
 
-/// The most rows of a page.
+/// Maximum number of rows per page.
 const PAGE: u32 = 1000;
 
-/// The first rows, and the token of the last of them if more follow.
+/// Returns the first page of `rows` and, if more rows follow, the token of the page's last row.
 pub(crate) fn page<T>(
     rows: impl Iterator<Item = T>,
     size: u32,

@@ -1,5 +1,5 @@
-//! Checks advertised addresses. A running node asks others to dial its own: so both sides learn of a wrong address,
-//! and a node that is down or cut off is not taken for one.
+//! Checks advertised addresses. Each running node asks other nodes to dial its addresses, so both sides learn of a
+//! wrong address, and a node that is down or partitioned is not reported as misconfigured.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -29,16 +29,16 @@ use crate::admin::Admin;
 use crate::operate::root_cause::causes;
 use meridian_transport::metrics::AddressLabel;
 
-/// How often a node asks once it has an answer; before that, with a backoff from `ASK_FIRST`.
+/// Interval between checks. Until a node responds, checks back off from `INITIAL_BACKOFF` to this.
 const ASK_EVERY: Duration = Duration::from_secs(60);
 const ASK_FIRST: Duration = Duration::from_secs(1);
-/// How many it asks. One that reaches it is enough.
+/// Maximum number of nodes that are asked to dial. One success is enough.
 const ASKED: usize = 5;
-/// Timeouts of dialling an address, and of the whole question.
+/// Timeouts for dialling one address and for the whole check request.
 const TRY_WITHIN: Duration = Duration::from_secs(3);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// The addresses at which nobody reached the node.
+/// Returns the addresses that every responding node failed to reach.
 fn reached_by_nobody(answers: &[Vec<UnreachedAddress>]) -> Vec<UnreachedAddress> {
     let Some((first, others)) = answers.split_first() else { return Vec::new() };
     let by_all = |one: &&UnreachedAddress| {
@@ -54,7 +54,7 @@ fn whom(listener: Listener) -> &'static str {
     }
 }
 
-/// Dials a node's advertised addresses for it. Refuses until the gateway is there.
+/// Dials a node's advertised addresses at its request. Rejects calls until the gateway is set.
 #[derive(Clone)]
 pub struct AddressServer {
     admin: Arc<OnceLock<Admin>>,
@@ -62,7 +62,7 @@ pub struct AddressServer {
 }
 
 impl AddressServer {
-    /// Answers nodes that pass `vetting`.
+    /// Creates a server for the nodes that pass `vetting`.
     pub fn new(admin: Arc<OnceLock<Admin>>, vetting: Vetting) -> Self {
         Self { admin, vetting }
     }
@@ -111,7 +111,7 @@ impl Admin {
         }
     }
 
-    /// Asks others for ever whether they reach this node, and logs when nobody does.
+    /// Periodically asks other nodes to dial this one, and logs a warning if none can. Never returns.
     pub async fn keep_addresses_checked(self) {
         let mut wait = ASK_FIRST;
         loop {
@@ -126,14 +126,14 @@ impl Admin {
         }
     }
 
-    /// None: nobody answered, so nothing is known.
+    /// Returns this node's addresses that no other node reaches, or `None` if no node responded.
     async fn ask_others(&self) -> Option<Vec<UnreachedAddress>> {
         let me = self.me();
         let state = self.catalog().state();
         let home = state.node(me.node)?.region;
         let mut others: Vec<_> = state.nodes().filter(|node| node.id != me.node).collect();
         if others.is_empty() {
-            // Alone, it dials itself. There are no peers to reach it.
+            // A single node dials itself, and only its client address matters.
             let mut own = self.try_addresses(me.node).await;
             own.retain(|one| one.listener() == Listener::Client);
             return Some(own);
@@ -167,7 +167,7 @@ impl Admin {
         }
     }
 
-    /// Dials only the addresses that the catalog has of a node.
+    /// Dials a node's addresses, as recorded in the catalog, and returns the unreachable ones.
     async fn try_addresses(&self, node: NodeId) -> Vec<UnreachedAddress> {
         let Some(row) = self.catalog().state().node(node).cloned() else { return Vec::new() };
         let addresses = [(Listener::Peer, &row.peer_address), (Listener::Client, &row.client_address)];
@@ -213,7 +213,7 @@ impl Admin {
                     Err(format!("the address belongs to node {there} of cluster {cluster}"))
                 }
             }
-            // It was reached, and is only busy.
+            // The node was reached and is only busy.
             Err(status)
                 if ApiError::from_status(&status).is_some_and(|e| e.reason != Reason::PeerRefused) =>
             {
@@ -224,7 +224,7 @@ impl Admin {
     }
 }
 
-/// As a client does that trusts whatever CA the address's certificate is of: which clients trust is not known here.
+/// Connects as a client but accepts any CA, because the node does not know which CAs its clients trust.
 pub(crate) async fn connect_as_client(address: &str) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(address.to_owned()).map_err(|error| causes(&error))?;
     let connector = tower::service_fn(|address: Uri| async move {
@@ -239,7 +239,8 @@ pub(crate) async fn connect_as_client(address: &str) -> Result<Channel, String> 
     endpoint.connect_with_connector(connector).await.map_err(|error| causes(&error))
 }
 
-/// Whether a node answers. Who has no API key is told no more, and asking for more would be one refusal after the other.
+/// Checks that some Meridian node responds. Without an API key nothing more is available, and other calls would be
+/// rejected at every check.
 async fn is_meridian(channel: Channel) -> Result<(), String> {
     let service = v1::cluster_service_server::SERVICE_NAME.to_owned();
     let answer = HealthClient::new(channel).check(HealthCheckRequest { service }).await;

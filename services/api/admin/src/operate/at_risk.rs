@@ -1,4 +1,4 @@
-//! What would be lost with this region: the backlog of the others over all its shards.
+//! Computes this region's data at risk (RPO): the other regions' replication backlog over all of its shards.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use meridian_reads::backlog::read_at_risk;
 use meridian_reads::backlog::{AtRisk, add_backlog, add_risk};
 use meridian_reads::gather::{Gathered, not_here};
 
-/// How often the ends of this region's shards are noted.
+/// Interval at which the ends of this region's shards are sampled.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 impl Admin {
-    /// Notes for ever when this region's shards grow, so that the age of their events is known.
+    /// Records when this region's shards grow, so that the age of their events is known. Never returns.
     pub async fn keep_looking_at_growth(self) {
         let mut looks = tokio::time::interval(LOOK_EVERY);
         looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -30,8 +30,7 @@ impl Admin {
         }
     }
 
-    /// Sets the gauges of what would be lost of the shards that this node leads. All nodes' gauges add up to the
-    /// region's.
+    /// Sets the data-at-risk gauges for the shards that this node leads. The sum over all nodes is the region's total.
     pub(crate) async fn collect_at_risk(&self) {
         let home = self.host().home();
         let (mut led, mut leaderless) = (Vec::new(), 0);
@@ -49,7 +48,7 @@ impl Admin {
         }
     }
 
-    /// The backlog of other regions over all shards of this one.
+    /// Returns the other regions' backlog over all shards of this region.
     pub(crate) async fn at_risk(&self) -> Result<AtRisk, ApiError> {
         let origin = self.host().home();
         let state = self.catalog().state();
@@ -57,7 +56,7 @@ impl Admin {
         self.at_risk_of((0..shards).map(|no| ShardId { origin, no: ShardNo(no) })).await
     }
 
-    /// The same over some of its shards.
+    /// Returns the other regions' backlog over the given shards.
     pub(crate) async fn at_risk_of(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
@@ -70,7 +69,7 @@ impl Admin {
         };
         let Gathered { mut parts, missing } =
             self.reads().gather(shards, Duration::ZERO, here, there).await?;
-        // So that each region has a row.
+        // Add an empty report so that every region has a row.
         parts.push(read_at_risk(self.reads(), &[]));
         let (links, mut at_risk) = add_up(parts);
         at_risk.unknown_shards += u32::try_from(missing.len()).unwrap_or(u32::MAX);
@@ -78,7 +77,7 @@ impl Admin {
     }
 }
 
-/// Adds up the answers of several nodes.
+/// Sums the reports of several nodes.
 fn add_up(parts: Vec<AtRisk>) -> AtRisk {
     let mut links: BTreeMap<String, v1::Link> = BTreeMap::new();
     let mut all = v1::AtRisk::default();

@@ -37,8 +37,8 @@ impl Cluster {
         }
     }
 
-    /// Covers all shards of this region, on whichever nodes. Shards that no reachable node serves are counted as
-    /// unknown, without waiting: the caller may be looking for a fault.
+    /// Returns the replication lag over all shards of this region. Shards that no reachable node serves count as
+    /// unknown, without waiting, because the caller may be diagnosing an outage.
     async fn lag(&self) -> Result<v1::GetLagResponse, ApiError> {
         self.0.check_readable()?;
         let (outbound, at_risk) = self.0.at_risk().await?;

@@ -1,4 +1,4 @@
-//! What is only looked up when Prometheus asks: links, shards, Raft groups.
+//! Collects the metrics that are computed at scrape time: links, shards and Raft groups.
 
 use std::fmt::Debug;
 use std::hash::Hash;
@@ -15,7 +15,7 @@ use crate::admin::Admin;
 use crate::operate::group_gauges::collect_groups;
 use meridian_transport::metrics::{GroupLabel, Metrics, RegionLabel, SetCounter as _, SourceLabel};
 
-/// Sets all that this node knows of the cluster.
+/// Updates all scrape-time metrics.
 pub async fn collect_metrics(admin: &Admin) {
     let metrics = admin.metrics();
     admin.collect_at_risk().await;
@@ -33,7 +33,7 @@ pub async fn collect_metrics(admin: &Admin) {
     metrics.request_bytes_in_hand.set(in_hand);
 }
 
-/// Damage is not counted of shards whose replicas are all elsewhere.
+/// Sets the shard and storage gauges. Shards that are placed only on other nodes do not count as damaged.
 fn collect_shards(admin: &Admin) {
     let metrics = admin.metrics();
     let (mut damaged, mut quarantined, mut repaired, mut stored) = (0, 0, 0, 0);
@@ -62,7 +62,7 @@ fn collect_shards(admin: &Admin) {
     metrics.held_limit_bytes.set(whole(reader.held().most_bytes()));
 }
 
-/// What would be lost with a region.
+/// Sets the data-at-risk gauges of a region.
 pub(crate) fn show_at_risk(metrics: &Metrics, region: &str, at_risk: &AtRisk) {
     let label = RegionLabel { region: region.to_owned() };
     let age = (!at_risk.age_unknown).then_some(Duration::from_millis(at_risk.oldest_ms));
@@ -103,7 +103,7 @@ fn show_links(metrics: &Metrics, links: &[LinkStatus]) {
 fn show_group(metrics: &Metrics, group: &'static str, status: &Status, leader: Option<NodeId>) {
     let label = GroupLabel { group };
     metrics.raft_leader_known.get_or_create(&label).set(leader.is_some().into());
-    // One that is stopped does not know, and a counter must not fall for that.
+    // A stopped group does not know its term, and the counter must not decrease.
     if status.role != Role::Stopped {
         metrics.raft_elections.get_or_create(&label).set(status.term);
         let unapplied = status.last_index.unwrap_or(0).saturating_sub(status.applied_index.unwrap_or(0));
@@ -111,7 +111,7 @@ fn show_group(metrics: &Metrics, group: &'static str, status: &Status, leader: O
     }
 }
 
-/// Sets a gauge, or removes it: a value that is no longer known must not stay.
+/// Sets a gauge, or removes it if the value is unknown, so that no stale value is exported.
 fn show<L, N, A>(family: &Family<L, Gauge<N, A>>, label: &L, value: Option<N>)
 where
     L: Clone + Debug + Eq + Hash,

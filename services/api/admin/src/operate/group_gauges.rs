@@ -1,4 +1,4 @@
-//! How far consumer groups and work queues are behind, for Prometheus: of those that this node coordinates and has in memory.
+//! Exports the lag of the consumer groups and work queues that this node coordinates and has in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,29 +18,29 @@ use meridian_gateway::gateway::stream_counts::name_of_stream;
 use meridian_groups::runtime::coordinator::{Cell, Coordinator};
 use meridian_transport::metrics::{Metrics, StreamGroupLabel};
 
-/// So many are shown.
+/// Maximum number of groups that are exported.
 const GROUPS: usize = 100;
-/// Groups whose lag is looked up at once.
+/// Maximum number of groups whose lag is computed concurrently.
 const LOOKS: usize = 16;
-/// Prometheus does not wait for long: a lag that is not known by then is not shown.
+/// A lag that takes longer to compute is omitted, so that the scrape does not time out.
 const WITHIN: Duration = Duration::from_millis(500);
 
-/// How long a scrape waits for [`Gateway::refresh_group`]. A later answer shows in the next scrape.
+/// How long a scrape waits for [`Gateway::refresh_group`]. A later result appears in the next scrape.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Where a group is.
+/// A group's position at scrape time.
 struct Seen {
     label: StreamGroupLabel,
     stream: Arc<StreamRow>,
     cursor: Cursor,
-    /// Of a work queue: how many events behind the cursor are done, and what is under way.
+    /// For a work queue, the number of settled events beyond the cursor, and its event counts.
     queue: Option<(u64, QueueCounts)>,
 }
 
-/// What is shown of a group.
+/// The exported values of a group.
 struct Figures {
     label: StreamGroupLabel,
-    /// Events, and the age of the oldest in milliseconds; none: that is not known now.
+    /// The number of events and the age of the oldest in milliseconds, or `None` if unknown.
     lag: Option<(u64, u64)>,
     queue: Option<QueueCounts>,
 }
@@ -66,7 +66,8 @@ pub(super) async fn collect_groups(admin: &Admin) {
     show(admin.metrics(), &groups);
 }
 
-/// Learns what only members would otherwise find out: that another region has taken the group over, or that events were dropped.
+/// Detects what otherwise only member activity would reveal: that another region has taken the group over, or that
+/// events were deleted.
 async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId, cell: Arc<Cell>) {
     let is_global =
         cell.lock().is_some_and(|state| state.group.as_ref().is_some_and(|group| group.is_global));
@@ -79,7 +80,7 @@ async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId,
     Box::pin(admin.groups().skip_hidden_events(&coordinator, &id, &cell)).await;
 }
 
-/// The oldest ones: so a new group takes no other's place.
+/// Returns the oldest groups, so that a new group never displaces an exported one.
 fn oldest_groups(admin: &Admin) -> Vec<(Arc<Coordinator>, GroupId, Arc<Cell>)> {
     let mut by_age: BTreeMap<(Timestamp, GroupId), _> = BTreeMap::new();
     for coordinator in admin.groups().coordinators().all() {
@@ -95,7 +96,8 @@ fn see(admin: &Admin, id: &GroupId, cell: &Cell) -> Option<Seen> {
     let catalog = admin.catalog().state();
     let stream = catalog.stream(id.stream)?.clone();
     let label = StreamGroupLabel { stream: name_of_stream(&catalog, id.stream), group: id.name.clone() };
-    // That keeps it in memory. Of a group whose members have all died nobody else may ask, and that is when its lag matters.
+    // Locking keeps the group in memory. A group whose members have all died gets no requests, and that is when its
+    // lag matters.
     let state = cell.lock()?;
     let Some(work) = &state.work else {
         let cursor = state.group.as_ref()?.cursor(|_| true);
@@ -106,11 +108,11 @@ fn see(admin: &Admin, id: &GroupId, cell: &Cell) -> Option<Seen> {
     Some(Seen { label, stream, cursor: work.queue.cursor(), queue: Some((done, counts)) })
 }
 
-/// Events that are not handled, and the age of the oldest in milliseconds.
+/// Returns the number of unprocessed events and the age of the oldest in milliseconds.
 fn left(lag: &GroupLag, queue: Option<&(u64, QueueCounts)>) -> (u64, u64) {
     let (done, again) = queue.map_or((0, 0), |(done, counts)| (*done, counts.redriven));
     let events = lag.events.saturating_sub(done);
-    // Those that are tried anew were dead before, and are behind the cursor.
+    // Redriven events were dead-lettered earlier, so the cursor has already passed them.
     (events + again, if events > 0 { lag.oldest_ms } else { 0 })
 }
 

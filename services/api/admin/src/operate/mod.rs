@@ -1,7 +1,8 @@
-//! ClusterService: operators see nodes, shards, links and what is at risk, and change them.
+//! Implements ClusterService, through which operators inspect and change nodes, shards and links, and see the data at
+//! risk.
 //!
-//! Flows in: calls of ClusterService, on whichever node. Flows out: the cluster's state, and changes for the catalog and
-//! placement. Must never carry a change out itself: the groups' leaders do.
+//! Any node accepts a call. Changes are only proposed here; the leaders of the catalog and placement groups carry them
+//! out.
 
 pub mod address_checks;
 pub mod at_risk;

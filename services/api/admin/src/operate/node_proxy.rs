@@ -1,5 +1,5 @@
-//! A proxy for ClusterService: a call for another node (`meridian-node: ID`) is forwarded to its peer listener. So
-//! operators need only one address that works.
+//! A proxy for ClusterService. A call for another node (`meridian-node: ID`) is forwarded to that node's peer listener,
+//! so operators need only one working address.
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
@@ -25,7 +25,7 @@ const NODE: HeaderName = HeaderName::from_static(NODE_KEY);
 const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_KEY);
 const PRINCIPAL: HeaderName = HeaderName::from_static(PRINCIPAL_KEY);
 
-/// Who calls.
+/// The source of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Caller {
     Client,
@@ -41,12 +41,12 @@ pub struct NodeProxy {
 }
 
 impl NodeProxy {
-    /// For the client listener.
+    /// Creates the proxy for the client listener.
     pub fn for_clients(admin: Admin) -> Self {
         Self { admin: Arc::new(OnceLock::from(admin)), caller: Caller::Client }
     }
 
-    /// For the peer listener. Calls are refused until the gateway is there.
+    /// Creates the proxy for the peer listener. It rejects calls until the gateway is set.
     pub fn for_peers(admin: Arc<OnceLock<Admin>>) -> Self {
         Self { admin, caller: Caller::Peer }
     }
@@ -71,7 +71,7 @@ impl Service<Request<Body>> for NodeProxy {
             return Box::pin(std::future::ready(Ok(Status::from(error).into_http())));
         };
         let caller = self.caller;
-        // A removed node may have a certificate for a long time yet.
+        // A removed node's certificate may remain valid for a long time.
         if let Some(node) = ConnectedNode::of(request.extensions())
             && admin.catalog().state().is_removed(node)
         {
@@ -97,7 +97,7 @@ impl Service<Request<Body>> for NodeProxy {
     }
 }
 
-/// Answers for a caller that the client listener of this node let in, or that of the node that passes the call on.
+/// Handles a call that was authenticated by this node's client listener or by the node that forwarded it.
 async fn answer_here(
     admin: &Admin,
     caller: Caller,
@@ -113,7 +113,7 @@ async fn answer_here(
     Ok(answer)
 }
 
-/// The other node that a call is for; none: this one.
+/// Returns the node to forward a call to, or `None` if the call is for this node.
 fn answering(admin: &Admin, caller: Caller, headers: &HeaderMap) -> Result<Option<Arc<NodeRow>>, ApiError> {
     let me = admin.me();
     let named = headers.get(NODE).map(|value| {
@@ -152,7 +152,7 @@ fn answering(admin: &Admin, caller: Caller, headers: &HeaderMap) -> Result<Optio
     }
 }
 
-/// Forwards a call with its headers, the deadline among them.
+/// Forwards a call with its headers, including the deadline.
 async fn pass_on(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Result<Response<Body>, ApiError> {
     let unreachable = |why: String| {
         let message = format!(
@@ -174,7 +174,7 @@ async fn pass_on(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
     let cluster = admin.me().cluster.to_string();
     let cluster = HeaderValue::try_from(cluster).map_err(|error| unreachable(error.to_string()))?;
     passed.headers_mut().insert(CLUSTER, cluster);
-    // Another node decides by the name, and sees no credentials.
+    // The other node authorizes by principal name and never sees the credentials.
     passed.headers_mut().remove(AUTHORIZATION);
     passed.headers_mut().remove(PRINCIPAL);
     if let Some(principal) = admin.gateway().principal() {
@@ -189,7 +189,7 @@ async fn pass_on(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
     };
     let answer = answer.await.map_err(|error| unreachable(causes(&error)))?;
     if !answer.headers().contains_key(NODE) {
-        // It is no node that serves forwarded calls.
+        // The responder is not a node that serves forwarded calls.
         let status = Status::from_header_map(answer.headers());
         let why = match status {
             Some(status) if status.code() == Code::Unimplemented => {

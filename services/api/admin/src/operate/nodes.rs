@@ -1,5 +1,5 @@
-//! Nodes are added, drained, removed and replaced, and regions restored. The result is a change of the catalog or of
-//! placement, which the leaders of these groups carry out.
+//! Adds, drains, removes and replaces nodes, and restores regions. Each operation proposes a catalog or placement
+//! change, which the leader of that Raft group carries out.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,16 +16,16 @@ use tokio::time::{Instant, timeout_at};
 use crate::admin::Admin;
 use meridian_gateway::catalog_changes::SPREAD_DEFAULT;
 
-/// How long an operator waits for the catalog.
+/// Timeout for a catalog change.
 const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
-/// The time limit of a call that has none.
+/// Maximum timeout of a call, and the default if the request has none.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// How long other nodes may take to say whose heartbeats they get.
+/// Timeout for other nodes to report whose heartbeats they receive.
 const HEARD_WITHIN: Duration = Duration::from_secs(3);
-/// How long an operator waits until a removed node has left the Raft groups.
+/// Timeout for a removed node to leave the Raft groups.
 const LET_GO_WITHIN: Duration = Duration::from_secs(10);
 
-/// The time for a call with this limit in milliseconds: less, so that the caller hears why it failed.
+/// Returns the timeout to use for a call. It is shorter than the caller's, so that the caller receives the error.
 fn patience(timeout_ms: u64) -> Duration {
     match timeout_ms {
         0 => PATIENCE,
@@ -34,27 +34,27 @@ fn patience(timeout_ms: u64) -> Duration {
 }
 
 impl Admin {
-    /// Whether a node is being drained; none: it is in another region.
+    /// Returns whether a node is draining, or `None` if it is in another region.
     pub(crate) fn is_draining_node(&self, node: NodeId) -> Option<bool> {
         let state = self.region().placement();
         state.node(node).map(|row| row.state == NodeState::Draining)
     }
 
-    /// Whether a node has joined this region; none: it is in another one.
+    /// Returns whether a node has joined this region, or `None` if it is in another region.
     pub(crate) fn is_joined_node(&self, node: &NodeRow) -> Option<bool> {
         let state = self.region().placement();
         let here = state.founded().is_some_and(|founded| founded.region == node.region);
         here.then(|| state.node(node.id).is_some())
     }
 
-    /// The placement group's sets of voters, as this node's Raft has them.
+    /// Returns the placement group's voter sets, according to this node's Raft state.
     pub(crate) async fn deciders(&self) -> Vec<v1::Deciders> {
         let standing = self.region().standing().await.unwrap_or_default();
         let nodes = |voters: &BTreeSet<NodeId>| voters.iter().map(|node| node.0).collect();
         standing.configs.iter().map(|voters| v1::Deciders { nodes: nodes(voters) }).collect()
     }
 
-    /// Whether a node is alive; none: it is in another region.
+    /// Returns a node's liveness, or `None` if it is in another region.
     pub(crate) fn presence(&self, node: &NodeRow) -> Option<Presence> {
         self.is_joined_node(node).map(|_| self.region().presence(node.id))
     }
@@ -131,7 +131,7 @@ impl Admin {
             disk,
             peer_address,
             client_address,
-            // It reports its own level once it has joined.
+            // The node reports its own level once it has joined.
             max_feature_level: known.map_or(state.feature_level(), |known| known.max_feature_level),
             added: known.is_none_or(|known| known.added),
             replaces,
@@ -157,7 +157,7 @@ impl Admin {
     ) -> Result<v1::RemoveNodeResponse, ApiError> {
         let node = NodeId(request.node);
         match self.never_joined(node) {
-            // In one proposal, so that nothing is placed on it in between.
+            // Use one proposal, so that no shard is placed on the node in between.
             Some(join) => {
                 self.check_ready()?;
                 let changes = vec![Change::Join(join), Change::Drain { node }, Change::Remove { node }];
@@ -199,7 +199,7 @@ impl Admin {
             ..Past::default()
         };
         let past = request.past.into_iter().map(Past::try_from).collect::<Result<Vec<_>, _>>()?;
-        // The form of older clients.
+        // Older clients send `recovered` instead of `past`.
         let past = past.into_iter().chain((!recovered.elsewhere.is_empty()).then_some(recovered)).collect();
         let nodes = |ids: Vec<u32>| ids.into_iter().map(NodeId).collect::<Vec<_>>();
         let restore = RestoreRegion {
@@ -218,7 +218,7 @@ impl Admin {
         tracing::warn!(%restore, "restoring a region at an operator's request");
         self.allow_changes(within / 4).await?;
         let changed = self.change_catalog(catalog::Change::RestoreRegion(restore), within / 4).await;
-        // An earlier call may have succeeded without an answer.
+        // An earlier call may have succeeded although its response was lost.
         let state = self.catalog().state();
         let is_next =
             state.region(of).is_some_and(|row| row.incarnation.0.checked_sub(1) == Some(incarnation));
@@ -228,7 +228,7 @@ impl Admin {
         Ok(v1::RestoreRegionResponse { incarnation: u32::from(incarnation) + 1 })
     }
 
-    /// Refuses to give up nodes that are alive, as the cluster sees them.
+    /// Fails if any node can still reach one of the nodes that are declared lost.
     async fn refuse_where_alive(
         &self,
         lost: impl IntoIterator<Item = NodeId>,
@@ -245,7 +245,7 @@ impl Admin {
         Err(ApiError::new(Reason::CatalogRefused, message).with("node", node))
     }
 
-    /// A node that was admitted to this region and never joined.
+    /// Returns the `Join` for a node that was admitted to this region but never joined.
     fn never_joined(&self, node: NodeId) -> Option<Join> {
         let (state, catalog) = (self.region().placement(), self.catalog().state());
         let row = catalog.node(node)?;
@@ -275,7 +275,7 @@ impl Admin {
             .map(drop)
     }
 
-    /// Waits until neither Raft group has a node as a member: only then may it be stopped.
+    /// Waits until a node is a member of neither Raft group. Only then is it safe to stop.
     async fn until_let_go(&self, node: NodeId) -> Result<(), ApiError> {
         let deadline = Instant::now() + LET_GO_WITHIN;
         let (mut catalog, mut placement) = (self.catalog().changed(), self.region().changed());
@@ -305,7 +305,7 @@ impl Admin {
     }
 }
 
-/// Merges two findings of what is left.
+/// Merges two reports of the data that survives from past incarnations.
 fn add_up(mut past: Vec<Past>, known: Vec<Past>) -> Vec<Past> {
     for known in known {
         match past.iter_mut().find(|past| past.origin == known.origin) {

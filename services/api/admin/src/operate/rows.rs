@@ -1,4 +1,4 @@
-//! Regions and nodes, as the catalog has them and this node knows them.
+//! Builds the API rows for regions and nodes from the catalog and this node's liveness data.
 
 use meridian_metadata::catalog::{NodeRow, RegionRow};
 use meridian_region::Presence;
@@ -8,12 +8,10 @@ use tokio::time::Instant;
 use crate::admin::Admin;
 
 impl Admin {
-    /// All regions.
     pub(crate) fn region_rows(&self) -> Vec<v1::Region> {
         self.catalog().state().regions().map(|row| region_row(row)).collect()
     }
 
-    /// All nodes.
     pub(crate) fn node_rows(&self) -> Vec<v1::Node> {
         let state = self.catalog().state();
         let region_name = |id| state.region(id).map(|row| row.name.to_string()).unwrap_or_default();
@@ -23,7 +21,7 @@ impl Admin {
     fn node_row(&self, row: &NodeRow, region: String) -> v1::Node {
         let presence = self.presence(row);
         let mut unreached = self.addresses().unreached(row.id, Instant::now());
-        // What it advertised before is nobody's trouble.
+        // Ignore addresses that the node no longer advertises.
         unreached.retain(|one| [&row.peer_address, &row.client_address].contains(&&one.address));
         v1::Node {
             id: row.id.0,

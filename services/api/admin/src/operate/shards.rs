@@ -1,4 +1,4 @@
-//! Shards are listed and moved, and their replication is set.
+//! Lists shards, moves their replicas, and sets the replication factor.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use crate::admin::Admin;
 
 impl Admin {
-    /// All shards of the region, with the progress of this node's replicas. `all`: also shards on its disk that
-    /// placement does not know, yet or any more.
+    /// Lists the region's shards with the progress of this node's replicas. `include_unplaced` adds the shards on its
+    /// disk that placement does not assign to it.
     pub(crate) fn shards(&self, all: bool) -> v1::ListShardsResponse {
         let here: BTreeMap<ShardId, ShardHandle> =
             self.host().all().into_iter().map(|shard| (shard.id, shard)).collect();
@@ -73,7 +73,7 @@ impl Admin {
         self.region().wish(change).await.map_err(|error| self.wish_refused(error))
     }
 
-    /// The error for a wish that placement refuses, with the names of regions, which placement does not know.
+    /// Converts a placement error to an API error. It adds region names, which placement does not know.
     pub(crate) fn wish_refused(&self, error: WishError) -> ApiError {
         match error {
             WishError::Refused(why) => {
@@ -87,14 +87,14 @@ impl Admin {
 fn shard_to_wire(shard: ShardId, row: &ShardRow, me: NodeId, here: Option<&Progress>) -> v1::Shard {
     use v1::shard::Role;
     let placed = row.leader().map(|elected| (elected.node, elected.epoch));
-    // This node's replica may know of a newer leader than its copy of placement, or of an older one.
+    // This node's replica may know a newer or an older leader than its view of placement does.
     let known = here.and_then(|p| p.leads.map(|epoch| (me, epoch)).or(p.follows));
     let leader = placed.into_iter().chain(known).max_by_key(|(_, epoch)| *epoch);
     let leader = leader.filter(|(_, epoch)| *epoch >= row.begun);
     let epoch = leader.map_or(row.begun, |(_, epoch)| epoch);
     let role = match here {
         None => Role::NotHere,
-        // A deposed leader may not know it yet; it does not lead in the newest epoch.
+        // A deposed leader may still consider itself the leader, so require the newest epoch.
         Some(progress) if progress.leads == Some(epoch) => Role::Leader,
         Some(progress) if progress.follows.is_some() => Role::Follower,
         Some(_) => Role::Idle,

@@ -1,7 +1,7 @@
 //! Reports and skips transactions that stay open because their origin is unreachable.
 //!
-//! Flows in: link states, the index's open transactions, and the skips in placement. Flows out: reports, metrics and changes of placement.
-//! Must never write to a lane, or wait for the catalog or the origin.
+//! Uses link states, the index's open transactions and the skips recorded in placement. It never writes to a lane and
+//! never waits for the catalog or the origin.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,18 +25,18 @@ use meridian_reads::own_replicas::blocking;
 use meridian_transport::metrics::SourceLabel;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The most transactions that a node reports, stalled ones first: the report must fit in a message.
+/// Maximum transactions in a node's report, which must fit in one message. Stalled ones come first.
 const REPORT_LIMIT: usize = 1000;
-/// The most changes in one placement command.
+/// Maximum changes in one placement command.
 const CHANGES_PER_COMMAND: usize = 500;
 /// How long a skipped transaction that was committed counts in the metric, in milliseconds.
 const ALERT_FOR_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// The end of each lane in which readers wait, and its open transactions.
+/// The end offset and open transactions of each lane whose readers are blocked.
 type BlockedLanes = BTreeMap<Lane, (Offset, Vec<OpenTransaction>)>;
 
 impl Admin {
-    /// Runs for as long as the node does.
+    /// Polls for stalled transactions until the node stops.
     pub async fn watch_stalls(self) {
         let mut polls = interval(POLL_INTERVAL);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -92,7 +92,7 @@ impl Admin {
         shard.is_some_and(|shard| shard.progress().leads.is_some())
     }
 
-    /// The lanes of these origins in this node's replicas.
+    /// Finds the local lanes from `origins` that an open transaction blocks.
     async fn blocked_lanes(&self, origins: &BTreeSet<RegionId>) -> Result<BlockedLanes, ApiError> {
         if origins.is_empty() || !self.gateway().knows_transactions() {
             return Ok(BlockedLanes::new());
@@ -143,7 +143,7 @@ impl Admin {
                     changes.push(Change::ForgetSkip(skip));
                     continue;
                 }
-                // The index calls a batch committed if it has no row for it: also one that is not applied yet, or was dropped.
+                // The index treats a batch without a row as committed, even if it is not applied yet or was dropped.
                 if reader.lane(lane)?.is_none_or(|state| state.end < next) {
                     continue;
                 }
@@ -233,7 +233,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Returns the reports of this region's reachable nodes. Their own answers count: without a majority, the catalog records no upgrade.
+    /// Checks that every node of this region supports skipping, and returns the status of the reachable ones. A node's
+    /// own status takes precedence, because the catalog cannot record an upgrade without a majority.
     async fn check_skips_supported(&self) -> Result<Vec<v1::NodeWord>, ApiError> {
         let (mut nodes, region) = (self.node_rows(), self.me().region.to_string());
         nodes.retain(|node| node.region == region);

@@ -1,10 +1,10 @@
-//! Stray events: what a region that was cut off took for a stream after its deletion. They are kept, counted and
-//! listed until an operator decides.
+//! Tracks stray events, which a partitioned region accepted for a stream after the stream was deleted. They are
+//! retained, counted and listed until an operator decides what to do with them.
 //!
-//! The node that deletes a stream asks all others whether they know of it. It notes in the catalog who does, and how
-//! far it held the lanes of the rest: what they have beyond came later, or was unknown to whoever deleted. A node
-//! that learns of the deletion later checks what its region has of such events, and reports when nothing is left to
-//! decide.
+//! The deleting node asks all other nodes to confirm the deletion. It records in the catalog which nodes confirmed, and
+//! the end offsets it had for the other nodes' lanes. Events beyond those offsets came later or were unknown to whoever
+//! deleted the stream. A node that learns of the deletion late checks its region for such events and reports once none
+//! are left undecided.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,16 +20,15 @@ use crate::admin::Admin;
 use meridian_gateway::admission::admit::settled;
 use meridian_transport::pages::PageRoom;
 
-/// The time limit of one proposal.
 const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
-/// How long the lanes' ends are looked up before a deletion. What is unknown then counts as later.
+/// Timeout for reading lane end offsets before a deletion. Events of lanes with an unknown end count as later than the
+/// deletion.
 const LOOK_WITHIN: Duration = Duration::from_secs(1);
 /// How often this region is checked for stray events.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// How long a node waits after it learned of a deletion: by then the deleting node has noted who knows, and open
-/// publishes are stored.
+/// How long a node waits after learning of a deletion before it reports. By then the deleting node has recorded the
+/// confirmations, and in-flight publishes are stored.
 const SPEAK_AFTER: Duration = Duration::from_secs(10);
-/// Lanes of one command.
 const LANES: usize = 2000;
 const PAGE: u32 = 100;
 
@@ -41,7 +40,7 @@ struct Stray {
 }
 
 impl Admin {
-    /// The ends of the lanes of a stream that is about to be deleted.
+    /// Returns the lane end offsets of a stream that is about to be deleted.
     pub(crate) async fn held_of(&self, row: &StreamRow) -> Cursor {
         let mut held = Cursor::start(row.id);
         let extents = self.reads().extents(row.id, self.reads().shards_of_stream(row), None);
@@ -57,8 +56,8 @@ impl Admin {
         held
     }
 
-    /// Raises the feature level to the one that drops deleted streams' events, or at least to that which remembers deletions, once every
-    /// node supports it.
+    /// Raises the feature level so that the events of deleted streams are dropped, or failing that, so that deletions
+    /// are at least recorded. Every node must support the level.
     pub(crate) async fn keep_deletions(&self) {
         let raised = match self.gateway().raise_feature_level(FeatureLevel::Retention).await {
             Err(error) if error.reason == Reason::CatalogRefused => {
@@ -72,8 +71,8 @@ impl Admin {
         }
     }
 
-    /// Notes which nodes know of a deletion, and the ends of the others' lanes before it. Retries in the background,
-    /// also after the caller was answered.
+    /// Records which nodes confirmed a deletion, and the pre-deletion end offsets of the other nodes' lanes. Retries
+    /// continue in the background after this returns.
     pub(crate) async fn note_heard(&self, stream: StreamId, unheard: BTreeSet<NodeId>, held: Cursor) {
         let admin = self.clone();
         let noting = tokio::spawn(async move {
@@ -84,7 +83,8 @@ impl Admin {
             let lanes: Vec<_> =
                 held.lanes().filter(|(lane, _)| regions.contains(&lane.origin.region)).collect();
             let heard = deletion.unheard.keys().copied().filter(|node| !unheard.contains(node)).collect();
-            // The nodes come last: until then nobody takes lanes without an end for stray events.
+            // Record the nodes last, so that no lane is taken for stray events merely because its end offset is not
+            // recorded yet.
             let parts = lanes.chunks(LANES).map(|lanes| (Vec::new(), Some(cursor_of(stream, lanes))));
             for (heard, decided) in parts.chain([(heard, None)]) {
                 let change = catalog::Change::SettleDeletion(SettleDeletion { stream, heard, decided });
@@ -193,7 +193,7 @@ impl Admin {
         Ok(v1::SettleDeletionResponse {})
     }
 
-    /// Counts this region's stray events for ever, and reports each deletion that has none left.
+    /// Periodically counts this region's stray events and settles each deletion that has none left. Never returns.
     pub async fn watch_deletions(self) {
         let mut heard: BTreeMap<StreamId, Instant> = BTreeMap::new();
         loop {
@@ -218,7 +218,7 @@ impl Admin {
                 match self.strays(deletion, true).await {
                     Ok(strays) if strays.is_empty() => {
                         let settle = SettleDeletion { stream, heard: nodes, decided: None };
-                        // It is tried again.
+                        // A failure is retried on the next poll.
                         let _ = self.settle(catalog::Change::SettleDeletion(settle)).await;
                     }
                     Ok(strays) => {

@@ -1,7 +1,6 @@
-//! What this region lacks of its streams, for callers and for metrics.
+//! Reports the ranges of events that this region is missing, to callers and as metrics.
 //!
-//! Flows in: the region's own list. Flows out: the rows that a caller may see, each with what it means now. Must never call a loss what the
-//! region would not keep itself.
+//! Events that the region's own retention would have dropped are never reported as lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,13 +15,12 @@ use meridian_reads::elsewhere::Holding;
 use meridian_transport::metrics::RegionLabel;
 use meridian_transport::pages::PageRoom;
 
-/// The most rows of an answer.
 const PAGE: usize = 10_000;
-/// How often other regions are asked for what is missed.
+/// How often other regions are queried for missing events.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
 impl Admin {
-    /// The gaps of a tenant's streams, as far as the caller may see these.
+    /// Lists the gaps in those of a tenant's streams that the caller may see.
     pub(crate) fn list_gaps(&self, request: &v1::ListGapsRequest) -> Result<v1::ListGapsResponse, ApiError> {
         let principal = self.gateway().admit(&request.tenant)?;
         let passed = match request.page_token.as_str() {
@@ -62,7 +60,8 @@ impl Admin {
         Ok(page)
     }
 
-    /// Looks for ever who has what this region misses: a region may come back that was away.
+    /// Periodically finds out which regions have the missing events, since an unreachable region may come back. Never
+    /// returns.
     pub async fn keep_looking_for_missed(self) {
         let mut looks = tokio::time::interval(LOOK_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -79,7 +78,7 @@ impl Admin {
                 let kept_since = self.reads().kept_since(stream).unwrap_or_default();
                 for gap in gaps {
                     let Gap { lane, first, next, .. } = gap;
-                    // Its beginning may have expired, there as here.
+                    // The start of the gap may have expired in the other region too.
                     let is_going = gap.cause != Cause::Unread && gap.oldest() < kept_since;
                     let begin = if is_going { next } else { first };
                     let has_all = |holding: &&Holding| holding.start <= begin && holding.end >= next;
@@ -91,7 +90,7 @@ impl Admin {
         }
     }
 
-    /// Shows how many events this region misses that its readers get from nowhere.
+    /// Sets the gauge of missing events that readers cannot get from any other region.
     pub(crate) fn collect_gaps(&self) {
         let missed =
             self.reads().standing_gaps().into_iter().filter(|(gap, standing)| {

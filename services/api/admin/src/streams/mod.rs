@@ -1,7 +1,6 @@
-//! StreamService: streams are created, changed and deleted in the catalog.
+//! Implements `StreamService`, which creates, updates and deletes streams in the catalog.
 //!
-//! Flows in: requests that name streams. Flows out: changes for the catalog, and its rows. Must never touch what a stream
-//! holds: regions drop events by what the catalog says.
+//! This module never touches stored events. Each region drops events according to the catalog.
 
 pub mod deletions;
 pub mod gaps;

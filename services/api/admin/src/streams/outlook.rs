@@ -1,7 +1,6 @@
-//! Whether a disk is full before retention lets anything of a stream go.
+//! Forecasts whether a disk will fill up before retention drops any of a stream's events.
 //!
-//! Flows in: what is kept of a stream and for how long, and how full the region's disks are. Flows out: when the first of them is full, if it goes on
-//! as now. Must never refuse anything: nobody knows what comes.
+//! The forecast assumes that current rates continue. It is advisory and never causes a request to be rejected.
 
 use futures::future::join_all;
 use meridian_metadata::catalog::StreamRow;
@@ -11,26 +10,26 @@ use meridian_wire::v1::NodeUsage;
 use crate::admin::Admin;
 use crate::operate::overview::own_region::word_of;
 
-/// Of less than this it is not known how fast it grows.
+/// Minimum age of a stream's data for estimating its growth rate.
 const RATE_NEEDS_MS: u64 = 60_000;
-/// Who keeps everything for ever is not told of what comes later.
+/// How far ahead the forecast looks for streams with unlimited retention.
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 
-/// What is kept of a stream.
+/// A stream's current size and age, with its retention limits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Kept {
-    /// So many bytes on a node.
+    /// Bytes stored on one node.
     pub bytes: u64,
-    /// The oldest event is so old.
+    /// Age of the oldest event.
     pub age_ms: u64,
-    /// None is to be older; none: they are kept for ever.
+    /// `None` if events never expire.
     pub most_ms: Option<u64>,
-    /// No more bytes are to be on a node; none: all are kept.
+    /// Size limit per node. `None` if unlimited.
     pub most_bytes: Option<u64>,
 }
 
 impl Kept {
-    /// How long it takes until the stream has so many bytes more; none: that is not known.
+    /// Estimates how long the stream takes to grow by `bytes`. Returns `None` if its rate is unknown.
     fn grows_by(&self, bytes: u64) -> Option<u64> {
         if self.bytes == 0 || self.age_ms < RATE_NEEDS_MS {
             return None;
@@ -39,9 +38,9 @@ impl Kept {
         Some(u64::try_from(passes).unwrap_or(u64::MAX))
     }
 
-    /// When a disk is full, in milliseconds; none: something goes before that, or it does not fill.
+    /// Estimates the time until `disk` is full. Returns `None` if it does not fill or retention drops events first.
     fn fills(&self, disk: &NodeUsage) -> Option<u64> {
-        // A disk on which as much goes as comes does not fill now. It will, once events are kept for longer.
+        // A disk in steady state is not filling now, but it will once retention is extended.
         let full = [disk.full_in_ms, self.grows_by(disk.disk_free_bytes)].into_iter().flatten().min()?;
         let by_age = self.most_ms.map(|most| most.saturating_sub(self.age_ms));
         let more = self.most_bytes.map(|most| most.saturating_sub(self.bytes));
@@ -51,7 +50,8 @@ impl Kept {
     }
 }
 
-/// When a disk of this region is full before anything of a stream goes. `kept`: of the whole stream, as if it were on one node.
+/// Returns the time at which a disk in this region fills up, if that is before retention drops any events. `usage`
+/// covers the whole stream, as if it were on one node.
 pub(super) async fn disk_full_at(
     admin: &Admin,
     kept: Kept,
@@ -84,7 +84,7 @@ mod tests {
         NodeUsage { disk_free_bytes: free * GIB, full_in_ms, ..NodeUsage::default() }
     }
 
-    /// A stream of 10 GiB in the last ten days.
+    /// Returns the usage of a stream that received 10 GiB in the last ten days.
     fn kept(most_days: Option<u64>, most_gib: Option<u64>) -> Kept {
         let (most_ms, most_bytes) = (most_days.map(|days| days * DAY), most_gib.map(|gib| gib * GIB));
         Kept { bytes: 10 * GIB, age_ms: 10 * DAY, most_ms, most_bytes }
@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn retention_that_is_longer_than_the_disk_allows_is_known_by_its_day() {
         let days = |kept: Kept, disk: &NodeUsage| kept.fills(disk).map(|ms| ms / DAY);
-        // As much goes as comes: with ten days the disk is as full as ever.
+        // Steady state: with ten days of retention, disk usage is constant.
         let steady = disk(20, None);
         assert_eq!(days(kept(Some(10), None), &steady), None);
         assert_eq!(days(kept(Some(29), None), &steady), None);
@@ -104,7 +104,7 @@ mod tests {
         let fills = disk(20, Some(5));
         assert_eq!(days(kept(Some(31), None), &fills), Some(5));
         assert_eq!(days(kept(Some(12), None), &fills), None, "something goes before");
-        // A size bounds it as well.
+        // A size limit also bounds growth.
         assert_eq!(days(kept(Some(31), Some(15)), &steady), None);
         assert_eq!(days(kept(None, Some(40)), &steady), Some(20));
     }

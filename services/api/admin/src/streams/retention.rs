@@ -1,7 +1,7 @@
-//! What goes of a stream: by its age, by its size, or because somebody trims it.
+//! Implements `TrimStream` and `GetRetention`, which reports the events that age limits, size limits or a trim will
+//! drop.
 //!
-//! Flows in: what the catalog says is kept, and what this region holds. Flows out: where each lane begins from now on, and why.
-//! Must never drop anything: each region does that by itself.
+//! Nothing is dropped here. Each region does that itself, according to the catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,17 +24,15 @@ use meridian_reads::digests::unknown_writer;
 use meridian_reads::extents::Extent;
 use meridian_reads::lane_read::LaneBatch;
 
-/// So many lanes are looked into at the same time.
 const AT_ONCE: usize = 16;
-/// Lanes of one command.
 const LANES: usize = 2000;
-/// How long this region may take to get what a cursor of another one names, and how often that is looked at.
+/// How long to wait for this region to catch up with a cursor from another region.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(3);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Events' ages come from another clock than the times at which they were received.
+/// Tolerance for comparing event ages with receive times, which come from different clocks.
 const AGES_WITHIN_MS: u64 = 1000;
 
-/// A stored batch: where it is, and when the bus received it.
+/// The offset range of a stored batch and the time at which it was received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stored {
     base: Offset,
@@ -48,21 +46,22 @@ impl Stored {
     }
 }
 
-/// Looks for the first batch of a lane that was received at a time or later. Batches lie in the order in which they were received.
+/// Binary search for the first batch of a lane received at or after a given time. Batches are stored in the order
+/// received.
 struct Search {
-    /// What is before it was received earlier.
+    /// Offsets below this were received before the target time.
     low: Offset,
-    /// What is from here on was not.
+    /// Offsets from this one on were received at or after the target time.
     high: Offset,
 }
 
 impl Search {
-    /// The offset to look at next; none: the batch begins at `low`.
+    /// Returns the next offset to probe, or `None` once the result is `low`.
     fn next(&self) -> Option<Offset> {
         (self.low < self.high).then(|| Offset(self.low.0 + (self.high.0 - self.low.0) / 2))
     }
 
-    /// Takes up the batch that holds an offset, or the one after it; none: there is no more.
+    /// Narrows the range, given the batch at or after `offset`. `position` is `None` if there is no such batch.
     fn look(&mut self, at: Offset, stored: Option<Stored>, time: Timestamp) {
         match stored {
             Some(stored) if stored.received < time => self.low = stored.next.max(Offset(at.0 + 1)),
@@ -72,7 +71,7 @@ impl Search {
     }
 }
 
-/// Where a lane begins that has room for so many bytes, by the mean size of its events.
+/// Estimates a lane's start offset under a size limit, using its mean event size.
 fn kept_by_size(extent: &Extent, most: Option<u64>) -> Offset {
     let too_many = most.map_or(0, |most| extent.bytes.saturating_sub(most));
     let events = extent.end.0 - extent.start.0;
@@ -81,7 +80,7 @@ fn kept_by_size(extent: &Extent, most: Option<u64>) -> Offset {
 }
 
 impl Admin {
-    /// The batch that holds an offset, or the one after it; none: the lane ends before.
+    /// Returns the batch that contains or follows `offset`, or `None` if the lane ends before it.
     async fn stored_at(&self, lane: Lane, at: Offset) -> Result<Option<Stored>, ApiError> {
         let shard = self.reads().shard_of(lane).ok_or_else(|| unknown_writer(lane))?;
         let here = |_| self.reads().read_here(lane, at, 1);
@@ -92,7 +91,7 @@ impl Admin {
         Ok(read.and_then(|(batches, _)| batches.iter().find(|batch| batch.events > 0).map(Stored::of)))
     }
 
-    /// Where what was received at a time or later begins in a lane.
+    /// Returns the lane's first offset received at or after `time`.
     async fn received_from(&self, extent: Extent, time: Timestamp) -> Result<Offset, ApiError> {
         let mut search = Search { low: extent.start, high: extent.end };
         while let Some(at) = search.next() {
@@ -101,7 +100,7 @@ impl Admin {
         Ok(search.low)
     }
 
-    /// Where a lane begins once what is before an offset is dropped, in whole batches.
+    /// Returns the lane's start offset once all whole batches below `before` are dropped.
     async fn begins_at(&self, extent: Extent, before: Offset) -> Result<Offset, ApiError> {
         if before <= extent.start || before >= extent.end {
             return Ok(before.clamp(extent.start, extent.end));
@@ -110,7 +109,7 @@ impl Admin {
         Ok(stored.map_or(before, |stored| stored.base.min(before)).max(extent.start))
     }
 
-    /// Has every region drop the beginning of a stream.
+    /// Implements `TrimStream`, which makes every region drop the events before a cursor.
     pub(crate) async fn trim(
         &self,
         request: v1::TrimStreamRequest,
@@ -135,7 +134,8 @@ impl Admin {
         Ok(v1::TrimStreamResponse {})
     }
 
-    /// Refuses a cursor beyond the end of the stream. One that is from another region may be ahead of this one for a moment.
+    /// Rejects a cursor beyond the end of the stream. Waits briefly first, because a cursor from another region may be
+    /// ahead of this one.
     async fn check_held(&self, row: &StreamRow, cursor: &Cursor) -> Result<(), ApiError> {
         let deadline = Instant::now() + CATCH_UP_WITHIN;
         loop {
@@ -157,7 +157,7 @@ impl Admin {
         }
     }
 
-    /// What this region keeps of a stream, and what of it is about to go.
+    /// Reports what this region retains of a stream and what it is about to drop.
     pub(crate) async fn retention(
         &self,
         request: v1::GetRetentionRequest,
@@ -168,7 +168,7 @@ impl Admin {
         let in_force = state.keeping(row.id, self.host().home().region);
         let (ms, bytes) = (in_force.age.and_then(|age| u64::try_from(age.as_millis()).ok()), in_force.bytes);
         let mut bounds = Bounds::new(ms, bytes, in_force.trimmed, now);
-        // What somebody trims waits for no region.
+        // An explicit trim does not wait for other regions to mirror the events.
         let is_held = self.host().reader().held().most_bytes() > 0
             && matches!(request.what_if, None | Some(WhatIf::Settings(_)));
         let mut most = Some((ms, bytes));
@@ -260,8 +260,8 @@ impl Admin {
         Ok(Kept { extent, oldest: first.map(|first| first.received), begins, last_going })
     }
 
-    /// The regions that have not read all of a shard of this one, with the time of the first event that each lacks: of the shards that
-    /// are about to lose something.
+    /// For each locally written shard that is about to drop events, returns the regions that have not mirrored all of
+    /// it and the time of the first event each one lacks.
     async fn lacking(
         &self,
         kept: &[Kept],
@@ -286,14 +286,13 @@ impl Admin {
     }
 }
 
-/// What lets events go.
+/// The limits that determine which events are dropped.
 #[derive(Default)]
 struct Bounds {
-    /// Those that were received before this go.
+    /// Events received before this time are dropped.
     expired: Option<Timestamp>,
-    /// So many bytes of each lane stay.
     bytes: Option<u64>,
-    /// Those before this go.
+    /// Events before this cursor are dropped.
     trimmed: Option<Cursor>,
 }
 
@@ -303,7 +302,7 @@ impl Bounds {
     }
 }
 
-/// The cursor of a request, if it is one of the stream.
+/// Decodes a request's cursor and checks that it belongs to the stream.
 fn cursor_of(row: &StreamRow, bytes: &[u8]) -> Result<Cursor, ApiError> {
     let cursor =
         Cursor::from_bytes(bytes).map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;
@@ -317,14 +316,14 @@ fn cursor_of(row: &StreamRow, bytes: &[u8]) -> Result<Cursor, ApiError> {
     Err(ApiError::new(Reason::BadCursor, message))
 }
 
-/// What is kept of a lane.
+/// The effect of retention on one lane.
 struct Kept {
     extent: Extent,
-    /// When the first event that is there was received.
+    /// Receive time of the oldest stored event.
     oldest: Option<Timestamp>,
-    /// What is before it is about to go.
+    /// Events before this offset are about to be dropped.
     begins: Offset,
-    /// When the last event was received that is about to go.
+    /// Receive time of the newest event that is about to be dropped.
     last_going: Option<Timestamp>,
 }
 
@@ -339,7 +338,7 @@ mod tests {
         Extent { lane, start: Offset(start), end: Offset(end), bytes, at: Offset(end), stable: Offset(end) }
     }
 
-    /// Batches of these sizes, received at these times, one after the other from offset 10 on.
+    /// Builds consecutive batches, starting at offset 10, from `(event count, receive time)` pairs.
     fn batches(sizes: &[(u64, u64)]) -> Vec<Stored> {
         let mut next = 10;
         let stored = sizes.iter().map(|(events, received)| {

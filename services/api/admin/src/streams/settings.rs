@@ -1,4 +1,4 @@
-//! The settings of a stream, as somebody asks for them. Pure.
+//! Validates the stream settings in a request. Performs no I/O.
 
 use meridian_metadata::catalog::{Catalog, StreamSettings};
 use meridian_types::limits::PARTITIONS;
@@ -7,13 +7,13 @@ use meridian_types::stall_setting::{SKIP_STALLED_LABEL, SKIP_STALLED_MIN_MS, ski
 use meridian_types::{RegionName, listed};
 use meridian_wire::{ApiError, Reason, v1};
 
-/// The shortest time that events may be kept, in milliseconds. Whoever writes less has mostly mistaken the unit.
+/// Minimum retention time. A smaller value usually means that the caller mistook the unit.
 const SHORTEST: u64 = 60_000;
 
-/// Settings that a stream can have.
+/// Validates requested settings and converts them to their catalog form.
 ///
 /// # Errors
-/// BAD_PARTITION_COUNT, INVALID_ARGUMENT.
+/// BAD_PARTITION_COUNT or INVALID_ARGUMENT if a setting is invalid.
 pub(crate) fn settings_of(
     settings: Option<v1::StreamSettings>,
     catalog: &Catalog,

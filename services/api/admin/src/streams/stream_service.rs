@@ -1,4 +1,4 @@
-//! The RPCs of StreamService.
+//! Implements the RPCs of `StreamService`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,11 +19,11 @@ use meridian_gateway::catalog_changes::{PROPOSE_WITHIN, SPREAD_DEFAULT};
 use meridian_groups::protection::check_no_protected_groups;
 use meridian_transport::pages::PageRoom;
 
-/// How long a call waits at most for other nodes to confirm a change.
+/// Maximum time that a call waits for other nodes to confirm a change.
 const SPREAD_WITHIN: Duration = Duration::from_secs(5);
 const PAGE: u32 = 1000;
 
-/// Until when a call with this limit in milliseconds waits for other nodes.
+/// Returns the deadline for other nodes' confirmations, given the call's timeout.
 fn spread_until(timeout_ms: u64) -> Instant {
     let told = Duration::from_millis(timeout_ms) * 4 / 5;
     Instant::now() + if timeout_ms == 0 { SPREAD_DEFAULT } else { told.min(SPREAD_WITHIN) }
@@ -42,7 +42,7 @@ impl Streams {
             .collect()
     }
 
-    /// Settings that every node of the cluster can act on.
+    /// Validates the settings and raises the cluster's feature level if they require it.
     async fn settings(&self, asked: Option<v1::StreamSettings>) -> Result<StreamSettings, ApiError> {
         let settings = settings_of(asked, &self.0.catalog().state())?;
         if settings.level() > FeatureLevel::Initial {
@@ -73,7 +73,7 @@ impl Streams {
         let (principal, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
         let mut asked = request.settings;
         if let Some(asked) = asked.as_mut().filter(|_| !request.has_region_retention) {
-            // A client of an earlier release has read the settings without it, and did not mean to drop it.
+            // An older client does not know this field and did not mean to clear it.
             asked.region_retention = v1::StreamSettings::from(&row.settings).region_retention;
         }
         if let Some(asked) = asked.as_mut().filter(|_| !request.has_min_regions) {
@@ -144,13 +144,12 @@ impl Streams {
     }
 }
 
-/// Whether a name has this in it, whatever the case. Names are ASCII.
+/// Returns whether `name` contains `part`, ignoring case. Names are ASCII.
 fn has_part(name: &str, part: &str) -> bool {
     let is_part = |some: &[u8]| some.eq_ignore_ascii_case(part.as_bytes());
     part.is_empty() || name.as_bytes().windows(part.len()).any(is_part)
 }
 
-/// The first page of some streams.
 fn page(streams: impl Iterator<Item = v1::Stream>, size: usize) -> v1::ListStreamsResponse {
     let (mut page, mut room) = (v1::ListStreamsResponse::default(), PageRoom::of(size));
     for stream in streams {
@@ -245,7 +244,7 @@ mod tests {
         v1::Stream { name: Some(name), settings: Some(settings), ..v1::Stream::default() }
     }
 
-    /// Lists all, a page after the other: how many were on each.
+    /// Pages through `all` and returns the number of streams on each page.
     fn pages(all: &[v1::Stream], size: usize) -> Vec<usize> {
         let (mut pages, mut token) = (Vec::new(), String::new());
         loop {

@@ -1,6 +1,6 @@
-//! Says which members read which partitions, where their coordinator does that (KIP-848). Pure.
+//! Server-side partition assignors (KIP-848). Performs no I/O.
 //!
-//! Law: each partition has one reader, if anybody reads its topic.
+//! Every partition of a subscribed topic is assigned to exactly one member.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,32 +14,31 @@ pub struct TopicPartition {
     pub partition: i32,
 }
 
-/// A member.
+/// A group member, as input to an assignor.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reader<'a> {
-    /// What it reads, and how many partitions that has.
+    /// The subscribed topics and their partition counts.
     pub topics: &'a BTreeMap<Uuid, i32>,
-    /// What it was to have until now.
+    /// The member's previous target assignment.
     pub had: &'a BTreeSet<TopicPartition>,
 }
 
-/// Ways to do it, by Kafka's names.
+/// An assignment strategy, named as in Kafka.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Assignor {
-    /// All have as many, and as few as possible change hands.
+    /// Balances partition counts while moving as few partitions as possible.
     #[default]
     Uniform,
-    /// Partitions of one number go to one member, in all topics that have as many.
+    /// Assigns the same partition numbers to a member in all topics with the same partition count.
     Range,
 }
 
 impl Assignor {
-    /// The one of a name.
     pub fn of(name: &str) -> Option<Self> {
         [Self::Uniform, Self::Range].into_iter().find(|assignor| assignor.name() == name)
     }
 
-    /// See [`Assignor::of`].
+    /// Returns the assignor's name in the Kafka protocol.
     pub fn name(self) -> &'static str {
         match self {
             Self::Uniform => "uniform",
@@ -47,7 +46,7 @@ impl Assignor {
         }
     }
 
-    /// What each reader is to have.
+    /// Returns the new assignment of each member, in input order.
     pub(super) fn share(self, readers: &[Reader<'_>]) -> Vec<BTreeSet<TopicPartition>> {
         let mut topics: BTreeMap<Uuid, Topic> = BTreeMap::new();
         for (number, reader) in readers.iter().enumerate() {
@@ -64,7 +63,7 @@ impl Assignor {
     }
 }
 
-/// A topic that somebody reads.
+/// A topic's partition count and the indices of its subscribers.
 #[derive(Debug, Default)]
 struct Topic {
     partitions: i32,
@@ -72,7 +71,7 @@ struct Topic {
 }
 
 impl Topic {
-    /// Its reader that has least.
+    /// Returns the subscriber with the fewest assigned partitions.
     fn least(&self, shares: &[BTreeSet<TopicPartition>]) -> usize {
         self.readers.iter().copied().min_by_key(|reader| shares[*reader].len()).unwrap_or_default()
     }
@@ -83,7 +82,7 @@ fn range(readers: usize, topics: &BTreeMap<Uuid, Topic>) -> Vec<BTreeSet<TopicPa
     for (&id, topic) in topics {
         let count = topic.readers.len();
         for partition in 0..topic.partitions {
-            // The first ones have one more where it does not come out even.
+            // The first members get one extra partition if the count does not divide evenly.
             let (least, more) = (topic.partitions as usize / count, topic.partitions as usize % count);
             let number = partition as usize;
             let at = if number < more * (least + 1) {
@@ -118,7 +117,8 @@ fn uniform(readers: &[Reader<'_>], topics: &BTreeMap<Uuid, Topic>) -> Vec<BTreeS
     shares
 }
 
-/// From whom to whom a partition has to go: from who has most to who has least, so that none moves without need.
+/// Returns the next `(from, to, partition)` move needed for balance. Moves go from the most to the least loaded member,
+/// so that none is unnecessary.
 fn next_move(
     topics: &BTreeMap<Uuid, Topic>,
     shares: &[BTreeSet<TopicPartition>],
@@ -159,7 +159,6 @@ mod tests {
         assignor.share(&readers)
     }
 
-    /// What readers have who have nothing yet.
     fn nothing(readers: usize) -> Vec<BTreeSet<TopicPartition>> {
         vec![BTreeSet::new(); readers]
     }

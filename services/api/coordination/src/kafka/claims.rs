@@ -1,7 +1,8 @@
-//! Decides which clients with the same group id are members of one group. Pure.
+//! Decides which clients with the same group ID are members of one group. Performs no I/O.
 //!
-//! Permissions are granted per stream, so two teams can use one id without being able to see each other's topics. In one group, the leader
-//! of one team would assign nothing to the other. Members therefore share a group only if a chain of common claims connects them.
+//! Permissions are granted per stream, so two teams can use one ID without being able to see each other's topics. In
+//! one group, the leader of one team would assign nothing to the other. Members therefore share a group only if a chain
+//! of common claims connects them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use meridian_types::StreamId;
 pub enum Claim {
     /// The authenticated principal. Empty without authentication, where an id is always one group.
     Principal(String),
-    /// A stream that it subscribes to and may consume.
+    /// A stream that the member subscribes to and may consume.
     Stream(StreamId),
     /// The protocol type of a member that is not a consumer, such as a Kafka Connect worker.
     Protocol(Arc<str>),

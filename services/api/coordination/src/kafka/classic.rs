@@ -1,8 +1,8 @@
-//! A group whose members agree among themselves, by Kafka's classic protocol: all join, one of them, the leader, says who gets what, and each
-//! fetches its share. Whoever comes or goes has all begin a new generation. Pure: ids and time come in.
+//! The state machine of Kafka's classic group protocol: all members join, the leader computes the assignment, and each
+//! member syncs to fetch its part. Any membership change starts a new generation.
 //!
-//! In: what members ask, each with whoever waits for the answer (`W`), and the time. Out: who is answered what. Must never let members of two
-//! generations commit at the same time.
+//! Performs no I/O: IDs and time are passed in. Each request comes with a waiter `W`, which is returned with its
+//! response. Members of two generations can never commit at the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,71 +16,72 @@ use v1::stored_classic_group::Phase as StoredPhase;
 use super::{MEMBER_BYTES, MEMBERS};
 use crate::queue_settings::millis;
 
-/// A new group waits so long for more than the first, so that copies of a service that start together begin together.
+/// How long a new group waits for further members, so that instances of a service that start together join one
+/// generation.
 const SETTLE: Duration = Duration::from_millis(100);
-/// The same in all, while more and more come.
+/// Upper bound on the initial delay while members keep arriving.
 const SETTLE_IN_ALL: Duration = Duration::from_secs(1);
-/// So long a generation waits for somebody who was given an id and has not joined by it yet.
+/// How long a rebalance waits for a client that was given a member ID but has not joined with it yet.
 const EXPECTED: Duration = Duration::from_secs(1);
 
-/// Who asks.
+/// The member ID and instance ID in a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Who {
-    /// The id that it was given. Empty: none yet.
+    /// The member ID assigned by the coordinator. Empty if there is none yet.
     pub member: Arc<str>,
-    /// The name that it has whenever it is started, if it has one.
+    /// The `group.instance.id` of a static member, which survives restarts.
     pub instance: Option<Arc<str>>,
 }
 
-/// A way to share the work that a member knows, and what it tells the leader for it.
+/// An assignment protocol that a member supports, with its metadata for the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Protocol {
     pub name: Arc<str>,
     pub metadata: Bytes,
 }
 
-/// What a member says of itself.
+/// The settings that a member reports when it joins.
 #[derive(Clone, Debug)]
 pub struct Profile {
-    /// What its client calls itself, and where that is.
+    /// The client ID.
     pub client: Arc<str>,
     pub host: Arc<str>,
-    /// Who is not heard for so long is gone.
+    /// The member is removed after this long without a heartbeat.
     pub session: Duration,
-    /// So long a new generation waits for it.
+    /// How long a rebalance waits for the member to rejoin.
     pub patience: Duration,
-    /// The one that it likes best first.
+    /// The supported protocols, most preferred first.
     pub protocols: Vec<Protocol>,
 }
 
-/// A member comes, or comes again.
+/// A `JoinGroup` request from a new or existing member.
 #[derive(Clone, Debug)]
 pub struct Join {
     pub who: Who,
-    /// Its id from now on, where it has none.
+    /// The ID to assign if the member has none.
     pub new_id: Arc<str>,
-    /// It hears its id first, and joins by that: nobody is left behind where its client tries again.
+    /// Whether the client must first receive its ID and then join with it, so that a retry leaves no orphaned member.
     pub needs_id: bool,
-    /// It understands that it is the leader and has nothing to decide.
+    /// Whether the client, as leader, supports being told to skip the assignment.
     pub may_skip: bool,
-    /// What the group is for. `consumer`, but for Kafka Connect and the like.
+    /// `consumer`, except for Kafka Connect and similar clients.
     pub protocol_type: Arc<str>,
     pub profile: Profile,
 }
 
-/// What members ask for.
+/// A request from a group member.
 #[derive(Clone, Debug)]
 pub enum Ask {
     Join(Join),
-    /// Its share. The leader says with it who gets what.
+    /// Fetches the member's assignment. The leader's request supplies the assignments of all members.
     Share {
         who: Who,
         generation: i32,
-        /// What it takes the group's type and protocol to be, if it says so.
+        /// The protocol type and protocol name that the member expects, if it sends them.
         protocols: [Option<Arc<str>>; 2],
         shares: Vec<(Arc<str>, Bytes)>,
     },
-    /// Whether all is as it was.
+    /// Keeps the session alive and checks for a rebalance.
     Beat {
         who: Who,
         generation: i32,
@@ -88,26 +89,26 @@ pub enum Ask {
     Leave(Who),
 }
 
-/// A generation, as one of its members hears of it.
+/// The result of a join, as sent to one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joined {
     pub generation: i32,
     pub protocol_type: Arc<str>,
     pub protocol: Arc<str>,
     pub leader: Arc<str>,
-    /// The one that hears it.
+    /// The ID of the member that receives this result.
     pub member: Arc<str>,
-    /// The leader has nothing to decide: all shares stay.
+    /// Whether the leader must keep the existing assignments.
     pub skips: bool,
-    /// For the leader: all of them, with what they say for the protocol.
+    /// All members with their protocol metadata. Empty except for the leader.
     pub members: Vec<(Who, Bytes)>,
 }
 
-/// What is answered.
+/// The response to a [`GroupRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Joined(Joined),
-    /// It is to join by this id.
+    /// The client must join again with this member ID.
     Named(Arc<str>),
     Share {
         protocol_type: Arc<str>,
@@ -128,11 +129,11 @@ impl From<Result<(), ResponseError>> for Answer {
 enum Phase {
     /// There are no members.
     Empty,
-    /// All are to join. Not before `quiet` is over.
+    /// Waiting for all members to join. The phase does not end before `not_before`.
     Joining { since: Instant, quiet: Instant },
-    /// The leader is to say who gets what.
+    /// Waiting for the leader's assignment.
     Sharing { since: Instant },
-    /// All work, once they have fetched their shares.
+    /// The assignment is final and members can fetch it.
     Stable { since: Instant },
 }
 
@@ -142,11 +143,11 @@ pub struct Member<W> {
     pub profile: Profile,
     pub share: Bytes,
     heard: Instant,
-    /// Waits for the generation to begin.
+    /// The member's pending join request.
     joins: Option<W>,
-    /// Waits for its share.
+    /// The member's pending sync request.
     asks: Option<W>,
-    /// It has asked for its share in this generation.
+    /// Whether the member has sent a sync request in this generation.
     has_asked: bool,
 }
 
@@ -155,27 +156,27 @@ impl<W> Member<W> {
         self.profile.protocols.iter().any(|known| *known.name == *protocol)
     }
 
-    /// When it is gone if it is not heard; none: it waits for the group.
+    /// Returns when the member's session expires, or `None` while it has a pending request.
     fn ends(&self) -> Option<Instant> {
         let waits = self.joins.is_some() || self.asks.is_some();
         (!waits).then(|| self.heard + self.profile.session)
     }
 
-    /// What it tells the leader.
+    /// Returns the member's metadata for `protocol`.
     pub fn metadata(&self, protocol: &str) -> Bytes {
         let known = self.profile.protocols.iter().find(|known| *known.name == *protocol);
         known.map(|known| known.metadata.clone()).unwrap_or_default()
     }
 }
 
-/// Somebody who was given an id.
+/// A client that was given a member ID but has not joined with it yet.
 #[derive(Clone, Copy, Debug)]
 struct Expected {
     since: Instant,
     until: Instant,
 }
 
-/// See the module.
+/// A group that uses the classic protocol. `W` identifies a request that awaits its response.
 #[derive(Clone, Debug)]
 pub struct Classic<W> {
     phase: Phase,
@@ -185,19 +186,19 @@ pub struct Classic<W> {
     leader: Arc<str>,
     members: BTreeMap<Arc<str>, Member<W>>,
     expected: BTreeMap<Arc<str>, Expected>,
-    /// Answers that are not given yet.
+    /// Responses not yet returned to the caller.
     due: Vec<(W, Answer)>,
 }
 
 impl<W> Classic<W> {
-    /// A group without members. Its first generation follows this one.
+    /// Creates an empty group whose first generation follows `generation`.
     pub fn new(generation: i32) -> Self {
         let (protocol_type, protocol, leader) = Default::default();
         let (members, expected, due) = Default::default();
         Self { phase: Phase::Empty, generation, protocol_type, protocol, leader, members, expected, due }
     }
 
-    /// Takes what a member asks for. Who is answered now, which may be others.
+    /// Handles a request and returns the responses that are now ready, possibly for other members too.
     pub fn step(&mut self, ask: Ask, waiter: W, now: Instant) -> Vec<(W, Answer)> {
         match ask {
             Ask::Join(join) => self.join(join, waiter, now),
@@ -220,7 +221,7 @@ impl<W> Classic<W> {
         std::mem::take(&mut self.due)
     }
 
-    /// Does what time brings: who is silent or late is gone.
+    /// Removes members whose session or sync has timed out, and returns the responses that are now ready.
     pub fn pass(&mut self, now: Instant) -> Vec<(W, Answer)> {
         self.expected.retain(|_, expected| now < expected.until);
         let is_late = match self.phase {
@@ -238,7 +239,7 @@ impl<W> Classic<W> {
         std::mem::take(&mut self.due)
     }
 
-    /// When time brings something next, after [`Classic::pass`].
+    /// Returns when [`ClassicGroup::tick`] must next be called.
     pub fn due_at(&self, now: Instant) -> Option<Instant> {
         let sessions = self.members.values().filter_map(Member::ends);
         let expected =
@@ -252,10 +253,11 @@ impl<W> Classic<W> {
         all.filter(|at| *at > now).min()
     }
 
-    /// Whether somebody may commit now. It is heard by that. Who is no member may as long as there are none.
+    /// Checks that a client may commit offsets now, which also counts as a heartbeat. Non-members may commit while the
+    /// group is empty.
     ///
     /// # Errors
-    /// What its client is to be told.
+    /// Returns the Kafka error code for the client.
     pub fn check_commit(&mut self, who: &Who, generation: i32, now: Instant) -> Result<(), ResponseError> {
         if generation < 0 && self.members.is_empty() {
             return Ok(());
@@ -266,14 +268,14 @@ impl<W> Classic<W> {
             return Err(ResponseError::IllegalGeneration);
         }
         if matches!(phase, Phase::Sharing { .. }) {
-            // It may not have its share any more.
+            // The member may be about to lose its partitions.
             return Err(ResponseError::RebalanceInProgress);
         }
         member.heard = now;
         Ok(())
     }
 
-    /// Has no members any more. Who waits is told why.
+    /// Removes all members and fails their pending requests with `error`.
     pub fn disband(&mut self, why: ResponseError) -> Vec<(W, Answer)> {
         self.expected.clear();
         let members = std::mem::take(&mut self.members).into_values();
@@ -283,7 +285,7 @@ impl<W> Classic<W> {
         told
     }
 
-    /// Whether nobody is here, or expected.
+    /// Returns whether the group has no current or pending members.
     pub fn is_unused(&self) -> bool {
         self.members.is_empty() && self.expected.is_empty()
     }
@@ -293,12 +295,12 @@ impl<W> Classic<W> {
         &self.members
     }
 
-    /// What the group is for, and the protocol that its members have agreed on. Empty: none yet.
+    /// Returns the group's protocol type and selected protocol. Each is empty until known.
     pub fn protocols(&self) -> (&Arc<str>, &Arc<str>) {
         (&self.protocol_type, &self.protocol)
     }
 
-    /// Kafka's word for how it is.
+    /// Returns Kafka's name for the group's state.
     pub fn state(&self) -> &'static str {
         match self.phase {
             Phase::Empty => "Empty",
@@ -308,7 +310,7 @@ impl<W> Classic<W> {
         }
     }
 
-    /// About how much memory it takes.
+    /// Estimates the group's memory usage.
     pub fn bytes(&self) -> usize {
         let of = |member: &Member<W>| {
             let protocols = member.profile.protocols.iter();
@@ -317,7 +319,7 @@ impl<W> Classic<W> {
         self.members.values().map(of).sum::<usize>() + self.expected.len() * MEMBER_BYTES
     }
 
-    /// The member that has an instance id.
+    /// Returns the ID of the member that has this instance ID.
     fn holder(&self, instance: &str) -> Option<&Arc<str>> {
         let has = |member: &Member<W>| member.instance.as_deref() == Some(instance);
         self.members.iter().find(|(_, member)| has(member)).map(|(id, _)| id)
@@ -334,7 +336,7 @@ impl<W> Classic<W> {
         self.members.get_mut(&who.member).ok_or(ResponseError::UnknownMemberId)
     }
 
-    /// Whether a member can work with all others.
+    /// Returns whether the joining member shares a protocol type and a protocol with all other members.
     fn suits(&self, join: &Join, own_id: Option<&Arc<str>>) -> bool {
         let others: Vec<_> =
             self.members.iter().filter(|(id, _)| Some(*id) != own_id).map(|(_, member)| member).collect();
@@ -389,7 +391,7 @@ impl<W> Classic<W> {
         }
     }
 
-    /// A member comes again. Only where that changes something all others have to.
+    /// Handles a join from an existing member. It causes a rebalance only if something has changed.
     fn join_again(&mut self, join: Join, waiter: W, now: Instant) {
         let (phase, is_leader) = (self.phase, self.leader == join.who.member);
         let member = match self.member(&join.who) {
@@ -400,7 +402,7 @@ impl<W> Classic<W> {
         (member.profile, member.heard) = (join.profile, now);
         let goes_on = match phase {
             Phase::Sharing { .. } => is_same,
-            // The leader does so where what there is to share has changed.
+            // A leader rejoins when the partitions to assign have changed, so that always causes a rebalance.
             Phase::Stable { .. } => is_same && !is_leader,
             Phase::Empty | Phase::Joining { .. } => false,
         };
@@ -414,7 +416,7 @@ impl<W> Classic<W> {
         self.rebalance(now);
     }
 
-    /// A process takes the place of the one that had its instance id. Nobody else notices, if all work.
+    /// Replaces the member that has the same instance ID. In a stable group this needs no rebalance.
     fn replace(&mut self, before: &str, join: Join, waiter: W, now: Instant) {
         let Join { new_id: id, may_skip, profile, .. } = join;
         let leader = self.leader.clone();
@@ -432,7 +434,8 @@ impl<W> Classic<W> {
             if may_skip {
                 joined.skips = self.leader == id;
             } else {
-                // Whoever is told that it leads would decide anew, and nobody would hear of that.
+                // Do not tell this client that it leads: it would compute a new assignment that no other member would
+                // receive.
                 (joined.leader, joined.members) = (leader, Vec::new());
             }
             return self.due.push((waiter, Answer::Joined(joined)));
@@ -463,7 +466,7 @@ impl<W> Classic<W> {
         Ok(())
     }
 
-    /// Gives a member its share, once the leader has said what that is.
+    /// Responds with the member's assignment once the leader has supplied it.
     fn share(&mut self, id: &Arc<str>, shares: Vec<(Arc<str>, Bytes)>, waiter: W, now: Instant) {
         if let Some(member) = self.members.get_mut(id) {
             (member.heard, member.has_asked) = (now, true);
@@ -502,7 +505,7 @@ impl<W> Classic<W> {
         if matches!(phase, Phase::Joining { .. }) { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
     }
 
-    /// Tools name the instance alone.
+    /// Removes a member. Admin tools identify it by instance ID alone.
     fn leave(&mut self, who: &Who, now: Instant) -> Result<(), ResponseError> {
         if self.expected.remove(&who.member).is_some() {
             return Ok(());
@@ -523,7 +526,7 @@ impl<W> Classic<W> {
         self.rebalance(now);
     }
 
-    /// Has all join again.
+    /// Starts a rebalance, in which all members must rejoin.
     fn rebalance(&mut self, now: Instant) {
         let quiet = match self.phase {
             Phase::Joining { .. } => return,
@@ -538,7 +541,7 @@ impl<W> Classic<W> {
         }
     }
 
-    /// Begins the next generation, once all have joined or it is too late for the others.
+    /// Starts the next generation once all members have joined or the rebalance has timed out.
     fn go_on(&mut self, now: Instant) {
         let Phase::Joining { since, quiet } = self.phase else { return };
         let is_expected = |expected: &Expected| now < expected.since + EXPECTED;
@@ -548,7 +551,7 @@ impl<W> Classic<W> {
         if !self.members.is_empty() && (now < quiet || !has_all && !is_late) {
             return;
         }
-        // The shares of those whose names stay wait for them until their sessions are over.
+        // Static members that did not rejoin keep their place until their sessions expire.
         self.members.retain(|_, member| member.joins.is_some() || member.instance.is_some());
         if self.members.is_empty() {
             (self.phase, self.leader, self.protocol) = (Phase::Empty, Arc::default(), Arc::default());
@@ -578,7 +581,7 @@ impl<W> Classic<W> {
         }
     }
 
-    /// The generation as one of its members hears of it.
+    /// Builds the join result for member `id`.
     fn joined(&self, id: &Arc<str>) -> Joined {
         let seen = |(id, member): (&Arc<str>, &Member<W>)| {
             let who = Who { member: id.clone(), instance: member.instance.clone() };
@@ -596,7 +599,7 @@ impl<W> Classic<W> {
         }
     }
 
-    /// Of the protocols that all know the one that most like best.
+    /// Selects the protocol that most members prefer among those that all support.
     fn common_protocol(&self) -> Arc<str> {
         let first = self.members.values().next().into_iter().flat_map(|member| &member.profile.protocols);
         let common: BTreeSet<&Arc<str>> = first
@@ -614,7 +617,7 @@ impl<W> Classic<W> {
         best.map(|(name, _)| name.clone()).unwrap_or_default()
     }
 
-    /// How long a new generation waits for all.
+    /// Returns the longest rebalance timeout of any member.
     fn patience(&self) -> Duration {
         self.members.values().map(|member| member.profile.patience).max().unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! A classic group, step by step, and with members that do as they like.
+//! Unit tests and a randomised simulation of the classic group protocol.
 
 use proptest::prelude::*;
 
@@ -11,7 +11,7 @@ fn who(member: &str, instance: Option<&str>) -> Who {
     Who { member: member.into(), instance: instance.map(Into::into) }
 }
 
-/// Joins with protocols, each of which has its own name as metadata.
+/// Builds a join request in which each protocol's metadata is its name.
 fn join(who: Who, new_id: &str, protocols: &[&str]) -> Join {
     let protocol =
         |name: &&str| Protocol { name: (*name).into(), metadata: Bytes::copy_from_slice(name.as_bytes()) };
@@ -32,7 +32,7 @@ fn join(who: Who, new_id: &str, protocols: &[&str]) -> Join {
     }
 }
 
-/// A group whose callers are known by texts.
+/// A group under test. Pending requests are identified by strings.
 struct Rig {
     group: Classic<&'static str>,
     now: Instant,
@@ -69,7 +69,7 @@ impl Rig {
         self.group.check_commit(&who(member, None), generation, self.now)
     }
 
-    /// Lets time pass, up to each moment at which something is due.
+    /// Advances the clock, stopping at each of the group's deadlines.
     fn wait(&mut self, time: Duration) {
         let until = self.now + time;
         while let Some(next) = self.group.due_at(self.now).filter(|next| *next <= until) {
@@ -93,7 +93,7 @@ impl Rig {
         assert_eq!(self.group.to_stored(), stored);
     }
 
-    /// A group of these, who work.
+    /// Creates a stable group with these members.
     fn stable(members: &[&'static str]) -> Self {
         let mut rig = Self::new();
         members.iter().for_each(|&member| assert_eq!(rig.join(member, &["range"]), None));
@@ -220,7 +220,7 @@ fn who_does_not_come_back_is_left_behind() {
     assert_eq!(rig.join("a", &["range"]), None);
     for _ in 0..10 {
         rig.wait(SESSION / 4);
-        // It lives, but its application does not ask for events.
+        // The member still sends heartbeats, but its application does not poll.
         rig.beat("b", 1);
     }
     assert_eq!((rig.joined("a").members.len(), rig.group.members().len()), (1, 1));
@@ -310,16 +310,16 @@ fn members_agree_on_what_all_know_and_most_like() {
     assert_eq!((&*a.protocol, a.members[2].1.clone()), ("range", Bytes::from_static(b"range")));
 }
 
-/// A client that does what the protocol asks of it.
+/// A simulated client that follows the protocol.
 #[derive(Clone, Debug, Default)]
 struct Client {
     id: Arc<str>,
     generation: Option<i32>,
-    /// What it leads.
+    /// The members to assign partitions to, if this client is the leader.
     members: Vec<Arc<str>>,
     share: Option<Bytes>,
     waits: bool,
-    /// Counts its requests: answers to earlier ones are not heard.
+    /// Number of the latest request. Responses to earlier ones are ignored.
     asked: u32,
 }
 
@@ -336,9 +336,9 @@ struct Sim {
     clients: Vec<Client>,
     now: Instant,
     ids: u32,
-    /// What each client got in each generation.
+    /// The assignment that each client received in each generation.
     shares: BTreeMap<(i32, usize), Bytes>,
-    /// Who ever was in which generation.
+    /// Every member id and generation seen so far.
     was: BTreeSet<(Arc<str>, i32)>,
 }
 
@@ -349,7 +349,7 @@ impl Sim {
         Self { group: Classic::new(0), clients, now: Instant::now(), ids: 0, shares, was }
     }
 
-    /// The first one has a name that stays.
+    /// Returns a client's identity. Client 0 is a static member.
     fn who(&self, at: usize) -> Who {
         Who { member: self.clients[at].id.clone(), instance: (at == 0).then(|| "pod-0".into()) }
     }

@@ -1,12 +1,12 @@
-//! A group whose coordinator says who gets what, by Kafka's consumer protocol (KIP-848). With each sign of life a member hears what it has.
-//! What it is to give up goes to others once it has said that it has not got it any more, or is gone. Pure: time comes in.
+//! State machine of a group that uses Kafka's consumer protocol (KIP-848), in which the coordinator assigns partitions.
+//! It does no I/O; the caller passes in the time.
 //!
-//! In: signs of life, and the time. Out: what a member has. Must never give a partition to a member while another one has it by its own word,
-//! nor take commits of it from two.
+//! Each heartbeat response can carry the member's assignment. A revoked partition is reassigned only after its owner
+//! reports that it no longer owns it, or leaves. Commits for a partition are never accepted from two members.
 //!
-//! That word is all that the protocol has, and it is the same for "given up" and "not taken up yet". A member that says so, misses the answer, and
-//! then takes the partition up as it was told earlier reads it beside its next owner, as in Kafka. Its commits are refused, and its next sign of
-//! life is fenced.
+//! The protocol's report does not distinguish "released" from "not acquired yet". A member that omits a partition,
+//! misses the response and then acts on its earlier assignment reads the partition alongside the next owner, as in
+//! Kafka. Its commits are rejected, and its next heartbeat is fenced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,19 +20,20 @@ use super::assignors::{Assignor, Reader, TopicPartition};
 use super::{MEMBER_BYTES, MEMBERS};
 use crate::queue_settings::millis;
 
-/// Who is not heard for so long is gone.
+/// A member is removed after this long without a heartbeat.
 const SESSION: Duration = Duration::from_secs(45);
 /// Heartbeat interval, as in Kafka. librdkafka also uses it as the heartbeat's timeout, and then closes the connection. If that cancels an
 /// OffsetFetch during a revocation, the client hangs until its rebalance timeout.
 const STEADY: Duration = Duration::from_secs(5);
 /// Heartbeat interval of a member that waits for its first partition, and so has no other request in flight.
 const SOON: Duration = Duration::from_secs(1);
-/// The epoch of a member with an instance id that comes back soon. It says so itself.
+/// The epoch that a static member sends to leave temporarily.
 pub const AWAY: i32 = -2;
-/// The highest epoch, which 1 follows. librdkafka reads a member's id up to the next zero byte, and that must be the first one of the epoch.
+/// Highest epoch; the next one is 1. librdkafka reads a member id up to the next zero byte, so the epoch's first byte
+/// must be zero.
 const LAST: i32 = 0xff_ffff;
 
-/// A pattern by which a member reads, and what it has matched.
+/// A member's subscription pattern and the topics that it matched.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Matched {
     pub pattern: Arc<str>,
@@ -42,44 +43,43 @@ pub struct Matched {
 }
 
 impl Matched {
-    /// About how much memory it takes.
+    /// Returns the approximate memory usage.
     pub fn bytes(&self) -> usize {
         const NAME: usize = 32;
         self.pattern.len() + self.names.iter().map(|name| NAME + name.len()).sum::<usize>()
     }
 }
 
-/// A member's sign of life. What is none is as it was.
+/// A member's heartbeat. Fields that are `None` are unchanged.
 #[derive(Clone, Debug)]
 pub struct Beat {
     pub member: Arc<str>,
-    /// As the last answer said. 0: it comes, and has nothing.
+    /// Epoch from the last response, or 0 if the member is joining and owns nothing.
     pub epoch: i32,
     pub instance: Option<Arc<str>>,
     pub rack: Option<Arc<str>>,
-    /// What its client calls itself, and where that is.
+    /// Kafka client id.
     pub client: Arc<str>,
     pub host: Arc<str>,
-    /// So long it may take to give up what it is asked for.
+    /// Time that the member may take to release revoked partitions.
     pub patience: Option<Duration>,
-    /// What it reads.
+    /// Topics subscribed to by name.
     pub names: Option<Vec<Arc<str>>>,
-    /// What it reads besides; none: it has no pattern.
+    /// Topics subscribed to by pattern. `None` if the member has no pattern.
     pub matched: Option<Matched>,
-    /// The topics of all these names that there are, and how many partitions each has.
+    /// Partition count of each subscribed topic that exists.
     pub topics: BTreeMap<Uuid, i32>,
     pub assignor: Option<Assignor>,
-    /// What it has by its own word.
+    /// Partitions that the member reports as owned.
     pub owns: Option<BTreeSet<TopicPartition>>,
 }
 
-/// What a member hears.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Told {
     pub epoch: i32,
-    /// Its whole assignment. `None` once the member has acknowledged it.
+    /// The member's full assignment. `None` once the member has acknowledged it.
     pub has: Option<BTreeSet<TopicPartition>>,
-    /// When the next sign of life is due.
+    /// Time until the next heartbeat is due.
     pub next: Duration,
 }
 
@@ -92,26 +92,26 @@ pub struct Member {
     pub names: Vec<Arc<str>>,
     pub matched: Option<Matched>,
     pub epoch: i32,
-    /// What it is to have.
+    /// Target assignment.
     pub target: BTreeSet<TopicPartition>,
-    /// What it has, each with its epoch at that time.
+    /// Assigned partitions, each with the epoch in which it was assigned.
     has: BTreeMap<TopicPartition, i32>,
-    /// What it has heard that it is to give up, and may have still.
+    /// Revoked partitions that the member may not have released yet.
     gives_up: BTreeMap<TopicPartition, i32>,
-    /// Since when that is.
+    /// Start of the pending revocation.
     asked_back: Option<Instant>,
-    /// The partitions that it last reported to own.
+    /// Partitions that the member last reported as owned.
     reported: BTreeSet<TopicPartition>,
     topics: BTreeMap<Uuid, i32>,
     assignor: Option<Assignor>,
     patience: Duration,
     heard: Instant,
-    /// Its epoch before this one: it may not have heard the last answer.
+    /// Still accepted, because the member may have missed the last response.
     before: i32,
 }
 
 impl Member {
-    /// What it has, as it was told.
+    /// Returns the partitions assigned to the member.
     pub fn has(&self) -> impl Iterator<Item = &TopicPartition> {
         self.has.keys()
     }
@@ -120,18 +120,19 @@ impl Member {
         self.gives_up.is_empty() && self.has.len() == self.target.len()
     }
 
-    /// Whether the member has reported its current assignment. An answer can be lost, and the epoch does not change with every assignment.
+    /// Whether the member has reported its current assignment. A response can be lost, and the epoch does not change
+    /// with every assignment.
     fn has_acknowledged(&self) -> bool {
         self.reported.iter().eq(self.has.keys())
     }
 
-    /// Whether it had a partition in one of its epochs, and has it still.
+    /// Whether the member owned the partition in `epoch` and still does.
     fn has_since(&self, partition: &TopicPartition, epoch: i32) -> bool {
         let since = self.has.get(partition).or_else(|| self.gives_up.get(partition));
         since.is_some_and(|since| *since <= epoch)
     }
 
-    /// When it is gone, unless it says something before.
+    /// Returns the session deadline or the revocation deadline, whichever is earlier.
     fn ends(&self) -> Instant {
         let silent = self.heard + SESSION;
         self.asked_back.map_or(silent, |since| silent.min(since + self.patience))
@@ -218,17 +219,17 @@ fn following(epoch: i32) -> i32 {
     epoch % LAST + 1
 }
 
-/// See the module.
+/// A group that uses the consumer protocol (KIP-848).
 #[derive(Clone, Debug)]
 pub struct Modern {
-    /// Rises with each change of who is to have what.
+    /// Group epoch, incremented whenever the target assignment is recomputed.
     epoch: i32,
     assignor: Assignor,
     members: BTreeMap<Arc<str>, Member>,
 }
 
 impl Modern {
-    /// A group without members. Its first epoch follows this one.
+    /// Creates an empty group whose first epoch follows `epoch`.
     pub fn new(epoch: i32) -> Self {
         Self { epoch, assignor: Assignor::default(), members: BTreeMap::new() }
     }
@@ -252,10 +253,10 @@ impl Modern {
         }
     }
 
-    /// Takes a sign of life.
+    /// Applies a member's heartbeat and returns the response.
     ///
     /// # Errors
-    /// What its client is to be told.
+    /// The Kafka error to return to the client.
     pub fn hear(&mut self, beat: Beat, now: Instant) -> Result<Told, ResponseError> {
         let comes = beat.epoch == 0;
         let is_new = if comes { self.admit(&beat, now)? } else { false };
@@ -289,17 +290,17 @@ impl Modern {
         })
     }
 
-    /// Takes leave of a member. One that comes back soon finds what it has, if it has an instance id.
+    /// Removes a member. A static member that leaves temporarily keeps its assignment.
     ///
     /// # Errors
-    /// What its client is to be told.
+    /// The Kafka error to return to the client.
     pub fn leave(
         &mut self,
         id: &Arc<str>,
         instance: Option<&Arc<str>>,
         comes_back: bool,
     ) -> Result<(), ResponseError> {
-        // Tools know a member by its own name alone.
+        // Admin tools identify a member by its instance id only.
         let is_named =
             |member: &Member| id.is_empty() && instance.is_some() && member.instance.as_ref() == instance;
         let id = &self.members.iter().find(|(_, member)| is_named(member)).map_or(id, |(id, _)| id).clone();
@@ -315,7 +316,7 @@ impl Modern {
         Ok(())
     }
 
-    /// Takes leave of those who are silent, or do not give up what they are asked for.
+    /// Removes members whose session timeout or rebalance timeout has expired.
     pub fn pass(&mut self, now: Instant) {
         let before = self.members.len();
         self.members.retain(|_, member| now < member.ends());
@@ -324,20 +325,21 @@ impl Modern {
         }
     }
 
-    /// Has no members any more.
+    /// Removes all members.
     pub fn disband(&mut self) {
         self.members.clear();
     }
 
-    /// When time brings something next, after [`Modern::pass`].
+    /// Returns when `tick` must be called next.
     pub fn due_at(&self) -> Option<Instant> {
         self.members.values().map(Member::ends).min()
     }
 
-    /// Whether a member may commit these now. It is heard by that. Who is no member may as long as there are none.
+    /// Checks that a member may commit these partitions, and refreshes its session. Non-members may commit only while
+    /// the group is empty.
     ///
     /// # Errors
-    /// What its client is to be told.
+    /// The Kafka error to return to the client.
     pub fn check_commit(
         &mut self,
         id: &str,
@@ -349,7 +351,7 @@ impl Modern {
             return Ok(());
         }
         let member = self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)?;
-        // A commit may have been on its way while the member got another epoch.
+        // The commit may have been in flight while the member's epoch changed.
         let had = |partition| epoch < member.epoch && member.has_since(partition, epoch);
         if epoch != member.epoch && !partitions.iter().all(had) {
             return Err(ResponseError::StaleMemberEpoch);
@@ -358,31 +360,29 @@ impl Modern {
         Ok(())
     }
 
-    /// Whether a member may ask where it goes on.
+    /// Checks that a member may fetch committed offsets.
     ///
     /// # Errors
-    /// What its client is to be told.
+    /// The Kafka error to return to the client.
     pub fn check_fetch(&self, id: &str, epoch: i32) -> Result<(), ResponseError> {
         let member = self.members.get(id).ok_or(ResponseError::UnknownMemberId)?;
         if member.epoch == epoch { Ok(()) } else { Err(ResponseError::StaleMemberEpoch) }
     }
 
-    /// All members, by their ids.
+    /// Returns all members, keyed by id.
     pub fn members(&self) -> &BTreeMap<Arc<str>, Member> {
         &self.members
     }
 
-    /// See the field.
     pub fn epoch(&self) -> i32 {
         self.epoch
     }
 
-    /// How it is decided who gets what.
     pub fn assignor(&self) -> Assignor {
         self.assignor
     }
 
-    /// Kafka's word for how it is.
+    /// Returns Kafka's name for the group state.
     pub fn state(&self) -> &'static str {
         let is_current = |member: &Member| member.epoch == self.epoch && member.has_acknowledged();
         let is_done = |member: &Member| member.is_settled() && (member.epoch == AWAY || is_current(member));
@@ -395,7 +395,7 @@ impl Modern {
         }
     }
 
-    /// About how much memory it takes.
+    /// Returns the approximate memory usage.
     pub fn bytes(&self) -> usize {
         const PARTITION: usize = 64;
         let of = |member: &Member| {
@@ -409,7 +409,8 @@ impl Modern {
         self.members.values().map(of).sum()
     }
 
-    /// Lets somebody in who has nothing yet. Whether others have to give up something for it.
+    /// Adds a joining member, or resets a rejoining one. Returns whether the member is new, which requires a new
+    /// assignment.
     fn admit(&mut self, beat: &Beat, now: Instant) -> Result<bool, ResponseError> {
         let holder = beat.instance.as_deref().and_then(|instance| self.holder(instance)).cloned();
         let mut is_new = false;
@@ -453,7 +454,7 @@ impl Modern {
         Ok(is_new)
     }
 
-    /// The member that has an instance id.
+    /// Returns the id of the member with this instance id.
     fn holder(&self, instance: &str) -> Option<&Arc<str>> {
         let has = |member: &Member| member.instance.as_deref() == Some(instance);
         self.members.iter().find(|(_, member)| has(member)).map(|(id, _)| id)
@@ -471,13 +472,13 @@ impl Modern {
     fn check(&self, beat: &Beat) -> Result<(), ResponseError> {
         self.check_instance(&beat.member, beat.instance.as_ref())?;
         let member = self.members.get(&beat.member).ok_or(ResponseError::UnknownMemberId)?;
-        // The last answer may have been lost.
+        // The last response may have been lost.
         let owns = |owns: &BTreeSet<TopicPartition>| owns.iter().all(|own| member.has.contains_key(own));
         let missed_one = beat.epoch == member.before && beat.owns.as_ref().is_some_and(owns);
         if beat.epoch == member.epoch || missed_one { Ok(()) } else { Err(ResponseError::FencedMemberEpoch) }
     }
 
-    /// Decides anew who is to have what.
+    /// Increments the group epoch and recomputes the target assignment.
     fn assign(&mut self) {
         self.epoch = following(self.epoch);
         let mut votes: BTreeMap<Assignor, usize> = BTreeMap::new();
@@ -487,7 +488,7 @@ impl Modern {
         let best = votes.into_iter().max_by_key(|(_, votes)| *votes);
         self.assignor = best.map(|(assignor, _)| assignor).unwrap_or_default();
         let mut members: Vec<(&Arc<str>, &mut Member)> = self.members.iter_mut().collect();
-        // By names that stay, where there are some: then ranges do, too.
+        // Sort by instance id where there is one, so that ranges are stable across restarts.
         members.sort_by_cached_key(|(id, member)| member.instance.clone().unwrap_or_else(|| (*id).clone()));
         let readers =
             members.iter().map(|(_, member)| Reader { topics: &member.topics, had: &member.target });
@@ -497,7 +498,7 @@ impl Modern {
         }
     }
 
-    /// Brings a member closer to what it is to have. Whether that changes what it has.
+    /// Moves a member towards its target assignment. Returns whether its assignment changed.
     fn settle(&mut self, id: &Arc<str>, owns: Option<&BTreeSet<TopicPartition>>, now: Instant) -> bool {
         let has = |member: &Member, wanted: &TopicPartition| {
             member.has.contains_key(wanted) || member.gives_up.contains_key(wanted)
@@ -514,7 +515,7 @@ impl Modern {
             |owns: &BTreeSet<TopicPartition>| !member.gives_up.keys().any(|one| owns.contains(one));
         if !member.gives_up.is_empty() && owns.is_some_and(has_given_up) {
             member.gives_up.clear();
-            // Others get that now: in the epoch in which it had it, it may not commit it any more.
+            // The released partitions go to other members now, so commits with the old epoch must be rejected.
             (member.epoch, member.asked_back) = (following(told), None);
         }
         let target = &member.target;
@@ -530,7 +531,7 @@ impl Modern {
                 member.has.entry(partition).or_insert(self.epoch);
             }
         } else {
-            // First it gives up what it has too much.
+            // The member must release its revoked partitions before it gets new ones.
             member.asked_back.get_or_insert(now);
         }
         if member.epoch != told {

@@ -1,4 +1,4 @@
-//! A group whose coordinator shares the work, step by step, and with members that do as they like.
+//! Unit tests and a randomised simulation of the consumer group protocol (KIP-848).
 
 use proptest::prelude::*;
 
@@ -166,31 +166,31 @@ fn a_process_with_a_name_finds_what_the_one_before_it_had() {
     assert_eq!(numbers(&group.hear(beat("b", epoch, ONE), now).unwrap().has), [0, 1, 2, 3]);
 }
 
-/// A client that does what the protocol asks of it.
+/// A simulated client that follows the protocol.
 #[derive(Clone, Debug, Default)]
 struct Client {
     id: Arc<str>,
     epoch: i32,
-    /// What it has, and what it heard that it is to have.
+    /// Partitions that the client is consuming. May lag behind `assigned`.
     owns: BTreeSet<TopicPartition>,
     told: BTreeSet<TopicPartition>,
-    /// It has to say all: the last answer did not come.
+    /// Set if the last response was lost, so the next heartbeat must carry all fields.
     is_unsure: bool,
     has_news: bool,
-    /// What it was told and had not got, by its word in signs of life whose answers it lacks.
+    /// Assigned partitions that the client reported as not owned, in heartbeats whose responses were lost.
     denied: BTreeSet<TopicPartition>,
-    /// What it has taken up after that word. Another may have it too, unless an answer has confirmed it since.
+    /// Partitions acquired after they were disclaimed. Another member may own them too, until a response confirms them.
     late: BTreeSet<TopicPartition>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Act {
     Beat(usize),
-    /// The answer does not come.
+    /// Sends a heartbeat whose response is lost.
     Lose(usize),
-    /// The answer is lost, and the client continues with incremental heartbeats, as librdkafka does after a timeout.
+    /// The response is lost, and the client continues with incremental heartbeats, as librdkafka does after a timeout.
     TimeOut(usize),
-    /// Gives up and takes what it was told.
+    /// Releases or acquires partitions to match the last assignment received.
     Follow(usize),
     Crash(usize),
     Leave(usize),
@@ -204,7 +204,7 @@ struct Sim {
     now: Instant,
     ids: u32,
     partitions: i32,
-    /// Who ever had a partition in which epoch.
+    /// Every member, epoch and owned partition seen so far.
     had: BTreeSet<(Arc<str>, i32, TopicPartition)>,
 }
 
@@ -223,7 +223,7 @@ impl Sim {
         }
         let says_all = client.is_unsure || client.epoch == 0;
         let both = [(1, self.partitions), (2, 3)];
-        // The last one reads one topic only, the first one has a name that stays.
+        // Client 3 subscribes to one topic only. Client 0 is a static member.
         let reads = if at == 3 { &both[1..] } else { &both[..] };
         let sign = Beat {
             instance: (at == 0 && says_all).then(|| "pod-0".into()),
@@ -278,7 +278,7 @@ impl Sim {
             Act::Crash(at) => self.clients[at] = Client::default(),
             Act::Leave(at) => {
                 let client = std::mem::take(&mut self.clients[at]);
-                // It may not be known any more.
+                // The member may have expired already.
                 let _ = self.group.leave(&client.id, None, at == 0);
             }
             Act::Grow => self.partitions = (self.partitions + 1).min(8),
@@ -317,14 +317,14 @@ impl Sim {
     }
 }
 
-/// As in Kafka: "I have given it up" and "I have not taken it up yet" are the same word.
+/// As in Kafka, a heartbeat does not distinguish "released" from "not acquired yet".
 #[test]
 fn who_takes_up_late_what_it_has_denied_commits_none_of_it_and_drops_it_with_the_next_answer() {
     use Act::{Beat, Follow, Lose, Wait};
     let mut sim = Sim::new();
-    // 1 hears of partitions, and does not take them up. 3 comes, and is to have some of them.
+    // Client 1 is assigned partitions but does not acquire them. Client 3 joins and is due to get some of them.
     let hears = [Beat(0), Beat(1), Beat(0), Lose(0), Beat(1), Wait(10_000), Beat(1), Beat(3)];
-    // 1 misses that it is to give them up, says that it has not got them, and misses that answer too.
+    // Client 1 misses the revocation, reports the partitions as not owned, and misses that response too.
     for act in hears.into_iter().chain([Lose(1), Lose(1), Beat(3), Follow(1), Follow(3)]) {
         sim.act(act);
         sim.check();

@@ -1,4 +1,4 @@
-//! Moves failed jobs to the dead letters, in batches that are published exactly once. Pure.
+//! Moves failed jobs to the dead-letter stream, in batches that are published exactly once.
 
 use meridian_types::{Lane, Offset};
 
@@ -7,7 +7,7 @@ use super::jobs::{Place, Stand};
 use super::letters::{Condemned, LetterBatch};
 
 impl Queue {
-    /// Events for the dead letters, and the batch that they are in already where it may have been published.
+    /// Returns the jobs to dead-letter next, with their batch if that may already have been published.
     pub fn dying(&self, most: usize) -> Option<(Vec<Condemned>, Option<LetterBatch>)> {
         let condemned = |place: Place| {
             let job = self.jobs.get(&place).filter(|job| job.stand == Stand::Dying)?;
@@ -30,17 +30,18 @@ impl Queue {
         (!some.is_empty()).then_some((some, None))
     }
 
-    /// The last batch that was to be published. Where [`Queue::dying`] does not give it, it was.
+    /// Returns the last batch prepared for publishing. It has been published unless [`Queue::pending_dead_letters`]
+    /// returns it.
     pub fn last_letters(&self) -> Option<&LetterBatch> {
         self.letters.batch.as_ref()
     }
 
-    /// These events are about to be published; none: the last batch never will be.
+    /// Records the batch that is about to be published. `None` abandons the last batch.
     pub fn bury(&mut self, batch: Option<LetterBatch>) {
         (self.letters.batch, self.letters.changed) = (batch, true);
     }
 
-    /// A batch is in the dead letters, before the offset `end` of a lane.
+    /// Settles the jobs of a batch that is now stored in the dead-letter stream, before offset `end` of `lane`.
     pub fn buried(&mut self, batch: &LetterBatch, (lane, end): (Lane, Offset)) {
         for (place, number) in &batch.letters {
             let job = self.jobs.get(place);

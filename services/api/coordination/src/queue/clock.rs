@@ -1,4 +1,4 @@
-//! The times of a queue: in milliseconds of the clock that never jumps, which take less room than it has itself. Pure.
+//! A queue's monotonic clock. It counts milliseconds, which take less memory than an `Instant`.
 
 use std::time::{Duration, Instant};
 
@@ -7,11 +7,11 @@ use meridian_types::Timestamp;
 use crate::group::Now;
 use crate::queue_settings::millis;
 
-/// Milliseconds since the queue first heard what time it is.
+/// Milliseconds since the clock's first update.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tick(u64);
 
-/// Both clocks, as they were last heard.
+/// The monotonic and wall-clock time of the last update.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
     began: Option<Instant>,
@@ -29,19 +29,19 @@ impl Clock {
         self.now
     }
 
-    /// The first tick that is not before an instant.
+    /// Converts an instant to a tick, rounding up.
     pub fn tick(&self, at: Instant) -> Tick {
         let since = self.since(at);
         let whole = millis(since);
         Tick(whole + u64::from(since > Duration::from_millis(whole)))
     }
 
-    /// None: nothing was ever heard.
+    /// Converts a tick to an instant. Returns `None` before the first update.
     pub fn instant(&self, at: Tick) -> Option<Instant> {
         Some(self.began? + Duration::from_millis(at.0))
     }
 
-    /// The same by the other clock, unless that jumps.
+    /// Converts a tick to wall-clock time, assuming that the wall clock does not jump.
     pub fn time(&self, at: Tick) -> Timestamp {
         Timestamp(self.time.0.saturating_add(at.0).saturating_sub(self.now.0))
     }

@@ -1,7 +1,8 @@
-//! Keeps a job that crashes its worker from taking other jobs to the dead letters. Pure.
+//! Prevents a job that crashes its worker from causing other jobs to be dead-lettered.
 //!
-//! When a worker crashes, the leases of all its jobs expire, and any of them may be the cause. A job whose lease has expired repeatedly, or just
-//! before its last try, is a suspect: it runs on a worker that has no other job. An expired lease ends a job only if it ran alone.
+//! When a worker crashes, the leases of all its jobs expire, and any of them may be the cause. A job whose lease has
+//! expired repeatedly, or just before its last try, is a suspect: it runs on a worker that has no other job. An expired
+//! lease fails a job only if it ran alone.
 
 use std::time::Duration;
 
@@ -20,12 +21,13 @@ impl Queue {
         matches!(job.stand, Stand::Overdue { .. }) && u32::from(job.tries) >= tries
     }
 
-    /// Whether some workers may be refused jobs that others would get.
+    /// Whether isolation may withhold jobs from some workers that others would get.
     pub fn is_isolating(&self) -> bool {
         !self.suspects.is_empty() || !self.isolated.is_empty()
     }
 
-    /// The whole answer to a worker that isolation concerns: one suspect, or nothing. None: the worker may take ordinary jobs.
+    /// Returns the complete response for a worker affected by isolation: one suspect, or no events. Returns `None` if
+    /// the worker may lease ordinary jobs.
     pub(super) fn take_isolated(&mut self, wish: &Wish, now: Now) -> Option<Vec<Leased>> {
         let jobs = &self.jobs;
         self.isolated.retain(|_, (place, number)| {

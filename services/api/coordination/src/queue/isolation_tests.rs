@@ -1,4 +1,4 @@
-//! Jobs that crash their workers.
+//! Tests the isolation of jobs that crash their workers.
 
 use super::*;
 

@@ -1,7 +1,7 @@
-//! The events of a queue that are under way: leased, delayed, or to be tried again. Pure.
+//! The table of a queue's jobs: events that are leased, delayed or waiting for a retry.
 //!
-//! The log keeps them on pages, whose rows are used again and again: an event keeps its slot on a page for as long as it is under way. There may be a
-//! million. So each takes little memory, and what is asked for often is counted as it changes.
+//! Jobs are stored in pages, whose rows are reused, and a job keeps its slot until it is removed. A queue may have a
+//! million jobs, so entries are small and frequently requested counts are maintained incrementally.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -13,27 +13,27 @@ use meridian_types::{Lane, Offset};
 use super::clock::{Clock, Tick};
 use super::texts::{Text, Texts};
 
-/// Few, as a page is written whole, and goes to all regions.
+/// Pages are small because each is written whole and replicated to all regions.
 const ON_A_PAGE: usize = 16;
 /// A page's number has two bytes in the key of its row.
 const PAGES: usize = 1 << 16;
-/// So many events of a queue are under way at most.
+/// Maximum number of jobs in one queue.
 pub const EVENTS: usize = PAGES * ON_A_PAGE;
 
 /// Memory of a page.
 const PAGE_BYTES: usize = ON_A_PAGE * SLOT_BYTES + 32;
 const SLOT_BYTES: usize = 64;
-/// What an event takes besides: in the index, and among the times or those that are free.
+/// Memory that a job uses outside its page: in the index, and in the timers or the retry list.
 const LISTED_BYTES: usize = 88;
 
-/// Where an event is.
+/// The lane and offset of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
     pub lane: Lane,
     pub offset: Offset,
 }
 
-/// The hash of an event's key. Two keys that share one wait for each other, which does no harm.
+/// The hash of an event's key. Colliding keys block each other, which is harmless.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyHash(NonZeroU64);
 
@@ -47,46 +47,46 @@ impl KeyHash {
     }
 }
 
-/// What an event waits for.
+/// The stage of a job's life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stand {
-    /// A worker.
+    /// The job is waiting for a worker.
     Waiting,
-    /// The worker that has it.
+    /// A worker holds the job's lease.
     Leased { worker: Text, until: Tick },
-    /// A worker, too. Until another one has it, the one whose time is over may still settle it.
+    /// The lease has expired. The worker may still settle the job until it is leased again.
     Overdue { worker: Text },
-    /// A time.
+    /// The job is waiting for its retry delay to pass.
     Delayed { until: Tick },
-    /// The dead letters.
+    /// The job has failed permanently and is waiting to be dead-lettered.
     Dying,
 }
 
-/// An event that is under way.
+/// The delivery state of an event that is in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Job {
     pub stand: Stand,
-    /// Of the last lease: none has the same.
+    /// Unique id of the job's last lease.
     pub number: u64,
     pub key: Option<KeyHash>,
-    /// Of the last try that failed.
+    /// Reason for the last failed try.
     pub reason: Text,
-    /// More than any settings allow are not told apart.
+    /// Number of tries. Saturates above the highest value that the settings allow.
     pub tries: u16,
-    /// It comes from the dead letters: its lane has it as settled.
+    /// Whether the job was redriven from a dead letter. Its lane already counts the event as settled.
     pub again: bool,
-    /// It is among those that a worker may have next.
+    /// Whether the job is in one of the lists from which workers lease.
     is_listed: bool,
 }
 
 impl Job {
-    /// One that was never tried.
+    /// Creates a job that has not been tried.
     pub fn new(key: Option<KeyHash>) -> Self {
         let (stand, reason) = (Stand::Waiting, Text::default());
         Self { stand, number: 0, key, reason, tries: 0, again: false, is_listed: false }
     }
 
-    /// Whether a worker may have it.
+    /// Whether the job can be leased.
     pub fn is_free(&self) -> bool {
         matches!(self.stand, Stand::Waiting | Stand::Overdue { .. })
     }
@@ -100,7 +100,7 @@ impl Job {
     }
 }
 
-/// A place on a page, by its number over all pages.
+/// The index of a job's slot, counted across all pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Slot(u32);
 
@@ -126,26 +126,26 @@ struct Kept {
 
 type Page = [Option<Kept>; ON_A_PAGE];
 
-/// A worker that has events.
+/// Statistics of a worker that holds leases.
 #[derive(Clone, Copy, Debug, Default)]
 struct AtWork {
     events: u32,
-    /// The most events that it had at once since it last had none.
+    /// The highest number of leases that the worker has held at once since it last held none.
     peak: u32,
-    /// When it has last asked for one, or for more time.
+    /// Time at which the worker last took or extended a lease.
     heard: Tick,
 }
 
-/// How many events are under way, by what becomes of them.
+/// Numbers of jobs by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     pub leased: u64,
     pub delayed: u64,
-    /// Of all but the dying ones: they come from the dead letters.
+    /// Number of redriven jobs, excluding failed ones.
     pub again: u64,
 }
 
-/// See the module.
+/// A queue's jobs, with indexes by position, deadline and worker.
 #[derive(Debug, Default)]
 pub struct Jobs {
     pub clock: Clock,
@@ -153,13 +153,13 @@ pub struct Jobs {
     pages: BTreeMap<u16, Box<Page>>,
     slots: BTreeMap<Lane, BTreeMap<Offset, Slot>>,
     len: usize,
-    /// Pages that were used, and have room.
+    /// Pages that have been used and have a free slot.
     open: BTreeSet<u16>,
-    /// From this page on none was ever used.
+    /// This page and all later ones have never been used.
     unused: u32,
-    /// Pages that the log is to keep.
+    /// Pages that must be written to the log.
     changed: BTreeSet<u16>,
-    /// When leases and delays end.
+    /// Deadlines of leases and delays.
     timers: BTreeSet<(Tick, Slot)>,
     dying: BTreeSet<Place>,
     workers: HashMap<Text, AtWork>,
@@ -179,18 +179,18 @@ impl Jobs {
         Some(self.kept(self.slot(place)?)?.job)
     }
 
-    /// What a text says that an event has.
+    /// Resolves a job's interned worker name or failure reason.
     pub fn text(&self, text: Text) -> &str {
         self.texts.get(text)
     }
 
-    /// For a change that the log need not keep.
+    /// Changes a job without marking its page as dirty.
     pub fn look_at<T>(&mut self, place: &Place, change: impl FnOnce(&mut Job, &mut Texts) -> T) -> Option<T> {
         let slot = self.slot(place)?;
         let before = self.kept(slot)?.job;
         let mut job = before;
         let told = change(&mut job, &mut self.texts);
-        // What it has before and after is not to be forgotten between.
+        // Acquire the new strings before releasing the old ones, so that a string in both is not freed.
         job.texts().into_iter().for_each(|text| self.texts.hold(text));
         self.count_off(slot, *place, &before);
         self.count(slot, *place, &job);
@@ -201,14 +201,14 @@ impl Jobs {
         Some(told)
     }
 
-    /// For a change that it must.
+    /// Changes a job and marks its page as dirty.
     pub fn change<T>(&mut self, place: &Place, change: impl FnOnce(&mut Job, &mut Texts) -> T) -> Option<T> {
         let page = self.slot(place)?.page();
         self.changed.insert(page);
         self.look_at(place, change)
     }
 
-    /// Adds one that is not there. False: there is no room.
+    /// Adds a job that is not yet in the table. Returns `false` if the table is full.
     pub fn add(&mut self, place: Place, job: Job) -> bool {
         let page = self.open.first().copied().or_else(|| u16::try_from(self.unused).ok());
         let Some(page) = page else { return false };
@@ -217,7 +217,7 @@ impl Jobs {
         true
     }
 
-    /// Adds one as it was kept. Of two with one place the later lease counts.
+    /// Adds a stored job. Of two jobs with the same position, the one with the later lease wins.
     pub fn restore(&mut self, page: u16, place: Place, job: Job, texts: impl FnOnce(&mut Job, &mut Texts)) {
         if let Some(slot) = self.slot(&place) {
             self.changed.extend([page, slot.page()]);
@@ -230,7 +230,8 @@ impl Jobs {
         self.look_at(&place, texts);
     }
 
-    /// On a page without room, which no log has, it is left out: it is read again from the stream.
+    /// Inserts a job into a page. If the page is full, which no valid log causes, the job is dropped and its event is
+    /// read again from the stream.
     fn put(&mut self, page: u16, place: Place, job: Job) {
         self.open.extend((self.unused..=u32::from(page)).map(|page| page as u16));
         self.unused = self.unused.max(u32::from(page) + 1);
@@ -247,7 +248,7 @@ impl Jobs {
         self.count(slot, place, &job);
     }
 
-    /// Its texts may be gone with it.
+    /// Removes a job. The string ids in the returned job may no longer be valid.
     pub fn remove(&mut self, place: &Place) -> Option<Job> {
         let slot = self.slot(place)?;
         let page = self.pages.get_mut(&slot.page())?;
@@ -278,7 +279,7 @@ impl Jobs {
         self.pages.get_mut(&slot.page())?[slot.at()].as_mut()
     }
 
-    /// Counts an event, and has its time watched.
+    /// Adds a job to the counts, timers and worker statistics.
     fn count(&mut self, slot: Slot, place: Place, job: &Job) {
         match job.stand {
             Stand::Waiting | Stand::Overdue { .. } => {}
@@ -300,7 +301,7 @@ impl Jobs {
         self.tally.again += u64::from(job.again && job.stand != Stand::Dying);
     }
 
-    /// The inverse.
+    /// Removes a job from the counts, timers and worker statistics.
     fn count_off(&mut self, slot: Slot, place: Place, job: &Job) {
         match job.stand {
             Stand::Waiting | Stand::Overdue { .. } => {}
@@ -325,13 +326,13 @@ impl Jobs {
         self.tally.again -= u64::from(job.again && job.stand != Stand::Dying);
     }
 
-    /// In the order of their places.
+    /// Iterates over the jobs in order of position.
     pub fn iter(&self) -> impl Iterator<Item = (Place, Job)> {
         let slots = self.slots.values().flat_map(|offsets| offsets.values());
         slots.filter_map(move |slot| self.kept(*slot)).map(|kept| (kept.place, kept.job))
     }
 
-    /// The jobs of a lane from `first` to before `next`.
+    /// Iterates over a lane's jobs with offsets in `first..next`.
     pub fn within(&self, lane: Lane, first: Offset, next: Offset) -> impl Iterator<Item = (Offset, Job)> {
         let slots =
             self.slots.get(&lane).into_iter().flat_map(move |slots| slots.range(first..next.max(first)));
@@ -353,19 +354,19 @@ impl Jobs {
         self.tally
     }
 
-    /// Those for the dead letters.
+    /// Returns the jobs that are waiting to be dead-lettered.
     pub fn dying(&self) -> &BTreeSet<Place> {
         &self.dying
     }
 
-    /// Workers that have events: how many each, and when it was last heard.
+    /// Iterates over the workers that hold leases, with each one's lease count and last activity.
     pub fn workers(&self) -> impl Iterator<Item = (&str, u32, Instant)> {
         self.workers.iter().filter_map(move |(worker, at_work)| {
             Some((self.text(*worker), at_work.events, self.clock.instant(at_work.heard)?))
         })
     }
 
-    /// An event whose lease or delay is over.
+    /// Returns a job whose lease or delay has expired.
     pub fn due(&self) -> Option<Place> {
         let (at, slot) = self.timers.first()?;
         if *at > self.clock.now() {
@@ -374,18 +375,18 @@ impl Jobs {
         Some(self.kept(*slot)?.place)
     }
 
-    /// When the next lease or delay ends.
+    /// Returns the earliest deadline of any lease or delay.
     pub fn next_timer(&self) -> Option<Instant> {
         self.clock.instant(self.timers.first()?.0)
     }
 
-    /// Notes whether an event is among those that a worker may have next. Whether it was.
+    /// Sets a job's `is_enqueued` flag and returns the previous value.
     pub fn list(&mut self, place: &Place, is_listed: bool) -> bool {
         let kept = self.slot(place).and_then(|slot| self.kept_mut(slot));
         kept.is_some_and(|kept| std::mem::replace(&mut kept.job.is_listed, is_listed))
     }
 
-    /// The same of all: none is.
+    /// Clears the `is_enqueued` flag of all jobs.
     pub fn list_none(&mut self) {
         let kept = self.pages.values_mut().flat_map(|page| page.iter_mut().flatten());
         kept.for_each(|kept| kept.job.is_listed = false);
@@ -400,12 +401,12 @@ impl Jobs {
         std::mem::take(&mut self.changed).into_iter().map(|page| (page, jobs(page))).collect()
     }
 
-    /// Has the log keep all of them.
+    /// Marks all pages for writing to the log.
     pub fn keep_all(&mut self) {
         self.changed.extend(self.pages.keys());
     }
 
-    /// About how much memory they take.
+    /// Returns the table's estimated memory use in bytes.
     pub fn memory(&self) -> usize {
         self.pages.len() * PAGE_BYTES + self.len * LISTED_BYTES + self.texts.memory()
     }

@@ -1,4 +1,4 @@
-//! What is under way keeps its slots, takes little memory, and is counted right.
+//! Tests the job table's slot allocation, memory use and counts.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn sizes(jobs: &mut Jobs) -> Vec<(u16, usize)> {
 }
 
 impl Jobs {
-    /// A walk over all of them finds what is counted.
+    /// Asserts that the incremental counts match a scan of all jobs.
     pub fn check(&self) {
         let (mut tally, mut timers, mut dying) = (Tally::default(), BTreeSet::new(), BTreeSet::new());
         let mut workers: HashMap<Text, u32> = HashMap::new();
@@ -82,8 +82,8 @@ fn a_million_events_are_under_way_at_most_and_take_little_memory() {
     assert!(jobs.has_room() && jobs.add(place(EVENTS as u64), job(1)));
 }
 
-/// Of what the standard library says nothing, this is how it is made: a B-tree's node has room for 11 entries and holds 5 at least, and one above it
-/// leads to 6 at least.
+/// Relies on undocumented details of the standard B-tree: a node has capacity for 11 entries and holds at least 5, and
+/// an inner node has at least 6 children.
 #[test]
 fn an_event_takes_as_much_as_it_is_counted_as() {
     let in_a_tree = |entry: usize| (11 * entry + 16) / 5 + (11 * entry + 16 + 12 * 8) / (6 * 5);

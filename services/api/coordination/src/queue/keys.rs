@@ -1,34 +1,34 @@
-//! Per-key ordering: the events of a key are released one at a time, in arrival order. Pure.
+//! Per-key ordering: the events of a key are released one at a time, in arrival order.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 
 use super::jobs::{KeyHash, Place};
 
-/// Memory of a key, and of an event behind another one: tables and queues are half full at worst.
+/// Estimated memory per key and, below, per blocked event. Hash tables and queues are half full at worst.
 pub const KEY_BYTES: usize = 76;
 const BEHIND_BYTES: usize = 48;
 
-/// The events of each key that are under way or wait for one that is.
+/// The active event of each key, and the events that it blocks.
 #[derive(Debug, Default)]
 pub struct Keys {
-    /// Who has its turn.
+    /// The event of each key that may be processed now.
     first: HashMap<KeyHash, Place>,
-    /// Those behind it, of keys that have any.
+    /// The later events of each key. Keys without any have no entry.
     behind: HashMap<KeyHash, VecDeque<Place>>,
-    /// How many those are.
+    /// Total number of events in `blocked`.
     waiting: usize,
 }
 
 impl Keys {
-    /// Adds an event. Whether it has its turn.
+    /// Adds an event. Returns whether it is the first of its key.
     pub fn enter(&mut self, key: KeyHash, place: Place) -> bool {
         if let Entry::Vacant(turn) = self.first.entry(key) {
             turn.insert(place);
             return true;
         }
         let places = self.behind.entry(key).or_default();
-        // One that comes again, from the dead letters, goes before those behind it. Who has its turn keeps it.
+        // A redriven event goes before later offsets of its lane, but never displaces the key's active event.
         let mut at = places.len();
         for (index, other) in places.iter().enumerate().rev().filter(|(_, other)| other.lane == place.lane) {
             if other.offset < place.offset {
@@ -41,7 +41,7 @@ impl Keys {
         false
     }
 
-    /// Removes an event. The one whose turn it is now, if it had its turn.
+    /// Removes an event. If it was the first of its key, returns the event that becomes first.
     pub fn leave(&mut self, key: KeyHash, place: Place) -> Option<Place> {
         let had_turn = self.first(key)? == place;
         let Some(places) = self.behind.get_mut(&key) else {
@@ -61,12 +61,12 @@ impl Keys {
         Some(next)
     }
 
-    /// Which event has its turn.
+    /// Returns the event of `key` that may be processed now.
     pub fn first(&self, key: KeyHash) -> Option<Place> {
         self.first.get(&key).copied()
     }
 
-    /// How many events wait for another one of their key.
+    /// Returns the number of events that wait for another event with the same key.
     pub fn waiting(&self) -> usize {
         self.waiting
     }
@@ -75,7 +75,7 @@ impl Keys {
         *self = Self::default();
     }
 
-    /// About how much memory they take.
+    /// Returns the estimated memory use in bytes.
     pub fn memory(&self) -> usize {
         self.first.len() * KEY_BYTES + self.waiting * BEHIND_BYTES
     }
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn a_key_takes_as_much_as_it_is_counted_as() {
-        // A table has a byte besides for each entry, and is filled to seven sixteenths at least: it doubles at seven eighths.
+        // A hash table has one control byte per entry. It doubles when 7/8 full, so it is at least 7/16 full.
         let entry = size_of::<KeyHash>() + size_of::<Place>() + 1;
         assert!(entry * 16 / 7 <= KEY_BYTES, "{entry}");
     }

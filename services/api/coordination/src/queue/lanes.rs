@@ -1,4 +1,5 @@
-//! Which lanes workers want, where they do not take all: what waits in line for them, and which lanes nobody asks for. Pure.
+//! Support for workers that lease from only some lanes: lane filters, a FIFO list that can be filtered by lane, and
+//! tracking of the requested lanes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -7,10 +8,10 @@ use meridian_types::{Lane, Offset, Origin};
 
 use super::jobs::Place;
 
-/// Who waits for events asks at least so often.
+/// A worker that is waiting for events polls at least once in this interval.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// The lanes whose events a worker takes. None at all stands for all.
+/// The lanes from which a worker leases events. An empty set matches all lanes.
 #[derive(Clone, Debug, Default)]
 pub struct Lanes(pub BTreeSet<Lane>);
 
@@ -24,12 +25,12 @@ impl Lanes {
     }
 }
 
-/// Events in the order in which they came. Whoever wants those of some lanes does not walk past all the others.
+/// A FIFO list of events. It is indexed by lane, so that a filtered pop does not scan the events of other lanes.
 #[derive(Debug, Default)]
 pub(super) struct Line {
-    /// Each with its number in the line. None is empty.
+    /// Each lane's offsets with their tickets, which give the order of insertion. No list is empty.
     by_lane: BTreeMap<Lane, VecDeque<(u64, Offset)>>,
-    /// The first of each lane.
+    /// The ticket of each lane's first entry.
     heads: BTreeMap<u64, Lane>,
     last: u64,
 }
@@ -44,7 +45,7 @@ impl Line {
         of_lane.push_back((self.last, place.offset));
     }
 
-    /// The first of these lanes.
+    /// Removes the oldest event in any of the given lanes.
     pub fn pop(&mut self, lanes: &Lanes) -> Option<Place> {
         let lane = *self.heads.values().find(|lane| lanes.have(**lane))?;
         let of_lane = self.by_lane.get_mut(&lane)?;
@@ -63,20 +64,20 @@ impl Line {
     }
 }
 
-/// Which lanes were asked for lately. Time counts in rounds, which pass only while somebody asks: a worker that is busy for long, and then asks
-/// for one part of its lanes after the other, has given up none of them.
+/// Tracks the lanes that workers have requested recently. Time is counted in rounds, which advance only on requests, so
+/// a worker that is busy for long and then requests its lanes in parts loses none of them.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
     began: Option<Instant>,
     round: u64,
-    /// The last round in which somebody wanted all lanes, and each by itself.
+    /// The last round in which a worker requested all lanes. The maps below hold that round per lane and per origin.
     all: u64,
     by_lane: BTreeMap<Lane, u64>,
     by_origin: BTreeMap<Origin, u64>,
 }
 
 impl Demand {
-    /// A worker asks. Only lanes that are there are noted, whatever it names.
+    /// Records a worker's request. Lanes that do not exist are ignored.
     pub fn note(&mut self, lanes: &Lanes, is_there: impl Fn(&Lane) -> bool, now: Instant) {
         if self.began.is_none_or(|began| began + ROUND <= now) {
             (self.began, self.round) = (Some(now), self.round + 1);
@@ -90,12 +91,12 @@ impl Demand {
         }
     }
 
-    /// The same as [`Demand::has`] for any lane of an origin, which is a topic to Kafka clients.
+    /// Like [`LaneDemand::is_requested`], for any lane of an origin. Kafka clients see each origin as a topic.
     pub fn has_origin(&self, origin: Origin) -> bool {
         self.all.max(self.by_origin.get(&origin).copied().unwrap_or(0)) + 1 >= self.round
     }
 
-    /// Whether somebody has asked for a lane in this round, or in the one before.
+    /// Whether a worker has requested the lane in this round or the previous one.
     pub fn has(&self, lane: Lane) -> bool {
         self.all.max(self.by_lane.get(&lane).copied().unwrap_or(0)) + 1 >= self.round
     }

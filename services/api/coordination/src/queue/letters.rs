@@ -1,4 +1,4 @@
-//! Dead letters: what a queue knows of its own, and what each says of the event that it was. Pure.
+//! A queue's records of its dead letters, and the headers that link a dead letter to its original event.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,15 +8,16 @@ use meridian_types::{Cursor, Incarnation, Lane, Offset, Origin, Partition, Produ
 
 use super::jobs::Place;
 
-/// Streams that are known to have dead letters of a queue. Each is named in the row that is kept whenever one is buried.
+/// Maximum number of tracked dead-letter streams. All are listed in the row that is written whenever a job is
+/// dead-lettered.
 const STREAMS: usize = 64;
-/// Calls whose answers are known still.
+/// Number of redrive calls whose results are remembered.
 const CALLS: usize = 16;
 
-/// Resets that are remembered for each of those streams.
+/// Number of resets that are remembered per dead-letter stream.
 const REPLAYS: usize = 8;
 
-/// What the headers begin with that a dead letter has besides those of its event.
+/// Prefix of the headers that are added to a dead letter.
 const PREFIX: &str = "meridian-dead-";
 const LANE: &str = "meridian-dead-lane";
 const OFFSET: &str = "meridian-dead-offset";
@@ -24,55 +25,56 @@ const GROUP: &str = "meridian-dead-group";
 const TRIES: &str = "meridian-dead-tries";
 const REASON: &str = "meridian-dead-reason";
 
-/// An event that goes to the dead letters.
+/// A job that is to be dead-lettered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condemned {
     pub place: Place,
-    /// Of its last lease.
+    /// Id of the job's last lease.
     pub number: u64,
     pub tries: u32,
     pub reason: String,
 }
 
-/// Events that are published together, by a producer that publishes nothing else. So they are there once, however often that is tried.
+/// Dead letters that are published together. Their producer publishes nothing else, so retries create no duplicates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LetterBatch {
     pub stream: StreamId,
     pub producer: ProducerId,
     pub sequence: Sequence,
-    /// Each with the number of its last lease.
+    /// The position and last lease id of each job.
     pub letters: Vec<(Place, u64)>,
 }
 
-/// A reset that hands events out again. Their earlier dead letters are obsolete: each event is handled now, or gets a new letter.
+/// A reset that redelivers events. Their earlier dead letters are obsolete: each event is now handled, or dead-lettered
+/// again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replay {
-    /// The end of the dead letters at the time of the reset.
+    /// The end of the dead-letter stream at the time of the reset.
     pub letters_end: Cursor,
     pub from: Cursor,
-    /// How far the queue came before the next reset; none: there was no other.
+    /// The position that the queue had reached at the next reset, or `None` if there was no later reset.
     pub to: Option<Cursor>,
 }
 
-/// A stream that has dead letters of the queue.
+/// A queue's record of its dead letters in one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grave {
-    /// How many were buried there, and not driven again.
+    /// Number of dead letters that have not been redriven.
     pub dead: u64,
-    /// How far they were driven.
+    /// The position up to which dead letters have been redriven.
     pub driven: Cursor,
-    /// Behind the last one.
+    /// The position after the last dead letter.
     pub end: Cursor,
-    /// Where the stream began when that was last looked at. The log does not keep it.
+    /// The stream's first retained position at the last check. Not stored in the log.
     pub begin: Cursor,
-    /// Oldest first.
+    /// Resets that made dead letters obsolete, oldest first.
     pub replays: Vec<Replay>,
-    /// `dead` still includes obsolete letters.
+    /// Whether `count` still includes obsolete dead letters.
     pub needs_recount: bool,
 }
 
 impl Grave {
-    /// A stream without any.
+    /// Creates a record without dead letters.
     pub fn new(stream: StreamId) -> Self {
         let start = || Cursor::start(stream);
         Self {
@@ -85,7 +87,7 @@ impl Grave {
         }
     }
 
-    /// The queue has come as far as `reached`, and is reset to `start`.
+    /// Records that the queue is reset from `reached` to `start`.
     pub fn note_reset(&mut self, reached: &Cursor, start: &Cursor) {
         self.replays.retain(|replay| !self.driven.has_reached(&replay.letters_end));
         if let Some(last) = self.replays.last_mut() {
@@ -101,7 +103,7 @@ impl Grave {
         self.needs_recount = true;
     }
 
-    /// Whether a reset has handed out `event` again after `letter` was written for it.
+    /// Whether a reset has redelivered `event` since `letter` was written for it.
     pub fn is_obsolete(&self, letter: Place, event: Place) -> bool {
         let is_before = |place: Place, cursor: &Cursor| {
             place.offset < cursor.next(place.lane.origin, place.lane.partition)
@@ -113,51 +115,52 @@ impl Grave {
         })
     }
 
-    /// How many of them the stream has still. Where others write to it too, that many at most.
+    /// Returns the number of dead letters that the stream still retains. This is an upper bound if others also write to
+    /// the stream.
     pub fn left(&self) -> u64 {
         let held = |(lane, end): (Lane, Offset)| {
             let from = |cursor: &Cursor| cursor.next(lane.origin, lane.partition);
             end.0.saturating_sub(from(&self.driven).max(from(&self.begin)).0)
         };
         let mut held = self.end.lanes().map(held).peekable();
-        // Rows of before do not say where they end.
+        // Rows in the older format have no end position.
         if held.peek().is_none() { self.dead } else { self.dead.min(held.sum()) }
     }
 }
 
-/// What came of dead letters that were driven.
+/// The numbers of events that a redrive has processed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Redriven {
     pub redriven: u32,
-    /// The stream has dropped these events.
+    /// Number of events that could not be redriven because the stream has deleted them.
     pub gone: u32,
 }
 
-/// A call that has dead letters be tried anew. Whoever did not hear its answer sends it again, with the same id.
+/// A redrive request. A client that misses the response resends the request with the same id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Call {
     pub id: Bytes,
-    /// So far.
+    /// The result so far.
     pub told: Redriven,
-    /// It is answered so from now on.
+    /// Whether `result` is final. Repeated requests then receive the same result.
     pub is_over: bool,
 }
 
-/// See the module.
+/// A queue's dead-letter state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Letters {
-    /// By the streams that have them: the settings may have named one after the other.
+    /// Records by dead-letter stream. There may be several if the setting has changed.
     pub graves: BTreeMap<StreamId, Grave>,
-    /// The last batch that was to be published.
+    /// The last batch prepared for publishing.
     pub batch: Option<LetterBatch>,
-    /// The last ones.
+    /// The most recent redrive calls.
     pub calls: VecDeque<Call>,
-    /// The log is to keep this.
+    /// Whether this state must be written to the log.
     pub changed: bool,
 }
 
 impl Letters {
-    /// What is known of a stream's. Of too many streams one is forgotten that has none left, or the first.
+    /// Returns or creates a stream's record. At `MAX_STREAMS`, evicts a record without dead letters, or else the first.
     pub fn grave(&mut self, stream: StreamId) -> &mut Grave {
         if self.graves.len() >= STREAMS && !self.graves.contains_key(&stream) {
             let empty = self.graves.iter().find(|(_, grave)| grave.dead == 0).map(|(stream, _)| *stream);
@@ -168,7 +171,7 @@ impl Letters {
         self.graves.entry(stream).or_insert_with(|| Grave::new(stream))
     }
 
-    /// A call; one that is not known begins.
+    /// Returns the call with this id, and creates it if it is unknown.
     pub fn call(&mut self, id: &Bytes) -> &mut Call {
         let at = self.calls.iter().position(|call| call.id == *id).unwrap_or_else(|| {
             if self.calls.len() >= CALLS {
@@ -181,7 +184,7 @@ impl Letters {
     }
 }
 
-/// A dead letter that was read.
+/// The metadata in a dead letter's headers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Letter {
     pub place: Place,
@@ -190,7 +193,7 @@ pub struct Letter {
     pub reason: String,
 }
 
-/// The event as a dead letter of a stream's queue.
+/// Adds the dead-letter headers to a failed job's event.
 pub fn letter_of(event: Event, condemned: &Condemned, stream: &str, group: &str) -> Event {
     let Place { lane, offset } = condemned.place;
     let Origin { region, incarnation } = lane.origin;
@@ -202,7 +205,7 @@ pub fn letter_of(event: Event, condemned: &Condemned, stream: &str, group: &str)
         (TRIES, condemned.tries.to_string()),
         (REASON, condemned.reason.clone()),
     ];
-    // It may be a dead letter already, of another queue.
+    // The event may already be a dead letter of another queue.
     let own = event.headers.into_iter().filter(|header| !is_letter_header(&header.key));
     let said = said.into_iter().map(|(key, value)| Header { key: key.into(), value: Some(value.into()) });
     Event { headers: own.chain(said).collect(), ..event }
@@ -213,7 +216,7 @@ pub fn is_letter_header(key: &str) -> bool {
     key.starts_with(PREFIX)
 }
 
-/// What a dead letter says; none: it is another event.
+/// Parses the dead-letter headers. Returns `None` if the event is not a dead letter.
 pub fn read_letter(headers: &[Header]) -> Option<Letter> {
     let said = |key: &str| {
         let value: &Bytes = headers.iter().rfind(|header| header.key == key)?.value.as_ref()?;

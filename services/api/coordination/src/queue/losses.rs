@@ -1,4 +1,4 @@
-//! The record of a lane's events that the stream dropped before a worker handled them. Pure.
+//! Records the events of a lane that the stream deleted before a worker handled them.
 
 use meridian_wire::v1;
 
@@ -17,7 +17,7 @@ pub enum Loss {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Losses {
     count: u64,
-    /// Ascending; each is a first offset and the offset after the last.
+    /// Half-open offset ranges in ascending order.
     ranges: Vec<(u64, u64)>,
     is_first_merged: bool,
 }
@@ -49,7 +49,7 @@ impl Losses {
         size_of_val(&self.ranges[..])
     }
 
-    /// None if nothing was lost.
+    /// Returns the stored form, or `None` if no event was lost.
     pub fn to_stored(&self) -> Option<v1::StoredLosses> {
         (self.count > 0).then(|| v1::StoredLosses {
             count: self.count,

@@ -1,9 +1,10 @@
-//! Merges the lanes of a key-ordered queue by storage time (HLC). Pure.
+//! Merges the lanes of a key-ordered queue by storage time (HLC).
 //!
-//! A key's events lie in several lanes after partitions were added, after a restore, or when it is published in several regions. So an event is
-//! admitted only when no other lane can hold an earlier one. A lane that is stalled, and not merely unread, holds back only the lanes that are
-//! expected to share its keys: those of its partition, or all if the stream has grown. An origin that no worker asks for holds back nothing: a
-//! share group need not subscribe to every region's topic.
+//! A key's events lie in several lanes after partitions were added, after a restore, or when it is published in several
+//! regions. So an event is admitted only when no other lane can hold an earlier one. A lane that is stalled, and not
+//! merely unread, holds back only the lanes that are expected to share its keys: those of its partition, or all if
+//! partitions were added. An origin that no worker requests holds back nothing: a share group need not subscribe to
+//! every region's topic.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -16,8 +17,9 @@ use super::{AHEAD_BYTES, AHEAD_EVENTS, Admission, Content, Queue, Untried, Wants
 use crate::group::Now;
 
 impl Queue {
-    /// Notes how far the lanes can be read, and whether partitions were ever added. Call it before [`Queue::arrive`], with ends that were looked
-    /// up after the arriving events were stored: they then include every earlier event.
+    /// Records the end offsets of the lanes, and whether partitions were ever added. Call it before
+    /// [`Queue::on_events`], with ends that were looked up after the arriving events were stored, so that they include
+    /// every earlier event.
     pub fn set_ends(&mut self, ends: impl IntoIterator<Item = (Lane, Offset)>, has_grown: bool) {
         self.has_grown = has_grown;
         for (lane, end) in ends {
@@ -25,7 +27,7 @@ impl Queue {
         }
     }
 
-    /// The earliest event that was never tried and whose key is free.
+    /// Returns the earliest untried event whose key is not blocked.
     pub(super) fn next_in_order(
         &mut self,
         lanes: &Lanes,
@@ -51,7 +53,8 @@ impl Queue {
         }
     }
 
-    /// Makes room for the lane that the merge waits for, and resumes it. None: the merge needs nothing from the reader.
+    /// Frees buffer space for the lane that the merge waits for, and resumes that lane. Returns `None` if the merge
+    /// needs nothing from the reader.
     pub(super) fn balance(&mut self, now: Now) -> Option<Wants> {
         if !self.settings.ordered_by_key {
             return (!std::mem::take(&mut self.paused).is_empty()).then_some(Wants::Anew);

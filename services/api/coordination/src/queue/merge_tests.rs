@@ -1,11 +1,11 @@
-//! The order of a key whose events lie in several lanes.
+//! Tests the order of a key whose events lie in several lanes.
 
 use super::*;
 
 /// Each lane's batches: their storage time, and their number of events.
 type Batches = Vec<Vec<(u64, u64)>>;
 
-/// Plays the reader and one worker. Returns the storage times in the order in which the events were leased, and the peak of the buffer.
+/// Simulates the reader and one worker. Returns the events' storage times in lease order, and the peak buffer size.
 fn drain(lanes: &Batches, batches_per_read: usize) -> (Vec<u64>, usize) {
     let (mut queue, now) = (queue(true), at(Instant::now(), 0));
     let end = |batches: &Vec<(u64, u64)>| Offset(batches.iter().map(|(_, events)| events).sum());

@@ -1,10 +1,11 @@
-//! A work queue as its coordinator has it. Pure: time comes in.
+//! The coordinator's state machine for a work queue: it buffers events from the stream, leases them to workers and
+//! applies the outcomes.
 //!
-//! In: events as they are read from the stream, workers that want some and say what became of them, the time. Out: events for workers, and what of
-//! it the log must keep before anybody is told. Must never lease an event to two workers at a time, lose one, give one again that is done, or, where
-//! that is asked for, give two events of a key at a time or out of the order in which they were stored.
+//! Changes must be written to the log before workers are notified. An event is never leased to two workers at once,
+//! lost, or leased again once done. With key ordering, the events of a key are leased one at a time, in storage order.
 //!
-//! What waits and was never tried is not kept anywhere: it is read again from the stream. In memory is a part that was read ahead.
+//! Events that were never tried are not stored, but read again from the stream. Only a read-ahead buffer of them is in
+//! memory.
 
 mod burial;
 mod clock;
@@ -43,34 +44,34 @@ use self::texts::worker_name;
 use super::group::Now;
 use super::queue_settings::Settings;
 
-/// How much is read ahead for workers that come next.
+/// Number of events that are buffered for future lease requests.
 const AHEAD_EVENTS: usize = 4096;
 const AHEAD_BYTES: usize = 1 << 20;
-/// Events that wait for an earlier one of their key.
+/// Maximum number of events that wait for an earlier event with the same key.
 const BEHIND: usize = 65_536;
-/// So much of their content stays in memory. The others are read again.
+/// Maximum size of the blocked events' content in memory. Content beyond this is read again.
 const BEHIND_BYTES: usize = 4 << 20;
-/// What an event is counted as whose content is not in memory.
+/// Assumed size of an event whose content is not in memory.
 const UNREAD_BYTES: usize = 16 * 1024;
-/// What an event takes besides its bytes.
+/// Memory that an event uses in addition to its key, value and headers.
 const EVENT_MEMORY: usize = 200;
-/// A lane whose next event is to wait for longer is read again later where others need the room,
+/// A lane whose next event is delayed for longer than this is evicted from a full buffer, and read again later.
 const WAITS_LONG: Duration = Duration::from_secs(5);
-/// and so long before its time.
+/// An evicted lane is read again this long before its next event is due.
 const READ_BEFORE: Duration = Duration::from_secs(2);
-/// So many lives of a queue are told apart by the numbers of its leases. A power of two.
+/// Number of consecutive terms that the low bits of a lease id distinguish. Must be a power of two.
 const LIVES: u64 = 16;
-/// The longest reason that is kept.
+/// Failure reasons are truncated to this length.
 const REASON_BYTES: usize = 500;
-/// So many leases and delays are ended at once: of a million that end together the next ones wait until others had their turn.
+/// Maximum number of leases and delays that one tick expires, so that a mass expiry does not starve other work.
 const PASSED_AT_ONCE: usize = 1000;
-/// Memory of a lane, and of an event that waits for another one of its key.
+/// Estimated memory per lane and, below, per blocked event.
 const LANE_BYTES: usize = 500;
 const WAITING_BYTES: usize = 160;
 /// Memory of an entry of `Queue::redriven_from`.
 const REDRIVEN_BYTES: usize = 80;
 
-/// An event and when it was stored.
+/// An event and the HLC at which it was stored.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Content {
     pub hlc: Hlc,
@@ -85,7 +86,7 @@ impl Content {
     }
 }
 
-/// Copies an event, so that it holds no others in memory that were read along with it.
+/// Copies an event's buffers, so that it does not keep the rest of its batch in memory.
 pub fn set_apart(event: &mut v1::StoredEvent) {
     let parts = event.headers.iter_mut().map(|header| &mut header.value);
     for part in parts.chain([&mut event.key, &mut event.value]).flatten() {
@@ -93,61 +94,61 @@ pub fn set_apart(event: &mut v1::StoredEvent) {
     }
 }
 
-/// The hash of an event's key.
+/// Hashes an event's key, if it has one.
 pub fn hash_of(key: Option<&Bytes>) -> Option<KeyHash> {
     key.map(|key| KeyHash::new(u64::from(murmur2(key)) << 32 | u64::from(key.len() as u32)))
 }
 
-/// What a worker wants.
+/// A worker's request for events.
 #[derive(Clone, Debug)]
 pub struct Wish {
     pub worker: Arc<str>,
     pub events: usize,
-    /// About.
+    /// Approximate limit on the total size of the events.
     pub bytes: usize,
-    /// None: as the settings say.
+    /// Lease duration, or `None` for the queue's setting.
     pub lease: Option<Duration>,
     pub lanes: Lanes,
 }
 
-/// An event that a worker has from now on.
+/// An event that has just been leased to a worker.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Leased {
     pub place: Place,
     pub number: u64,
     pub tries: u32,
     pub until: Instant,
-    /// None: it is to be read.
+    /// `None` if the event must be read from the stream.
     pub content: Option<Content>,
 }
 
-/// What became of a leased event.
+/// A worker's report on a leased event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Done,
-    /// It takes so much longer, from now on.
+    /// Extends the lease to this long from now.
     Extend(Duration),
-    /// It is to be tried again, after so long or as the settings say. `untried`: this try does not count.
+    /// Retries the event after `delay`, or after the configured backoff. If `untried` is set, this try does not count.
     GiveBack {
         delay: Option<Duration>,
         reason: String,
         untried: bool,
     },
-    /// It can never be handled.
+    /// The event can never be handled, and goes to the dead-letter stream.
     Reject(String),
 }
 
-/// The event is another worker's, or settled.
+/// The event is leased to another worker, or already settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseLost;
 
-/// What a queue wants of the stream.
+/// The next action for the task that reads the queue's stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wants {
     More,
-    /// Nothing until a worker has taken some.
+    /// Stop reading until a worker has leased some events.
     Nothing,
-    /// To be read from [`Queue::reading`] on: a lane goes on that could not for a while.
+    /// Read again from [`Queue::read_cursor`], because a suspended lane has resumed.
     Anew,
 }
 
@@ -164,26 +165,26 @@ type Untried = (Place, Option<KeyHash>, Option<Content>);
 /// Result of trying to admit a lane's next buffered event.
 enum Admission {
     Free(Untried),
-    /// It now waits for an earlier event of its key.
+    /// The event now waits for an earlier event with the same key.
     Behind,
-    /// It stays in the buffer, or there is none.
+    /// The event stays in the buffer, or the buffer is empty.
     Stalled,
 }
 
-/// A lane as it is read.
+/// The read position, buffer and progress of one lane.
 #[derive(Debug, Default)]
 struct Reading {
     progress: Progress,
-    /// The next offset that is to come.
+    /// The next offset expected from the reader.
     next: Offset,
     ahead: VecDeque<Content>,
-    /// Since when events wait that were never tried.
+    /// Start times of the delivery delay of untried events.
     seen: Seen,
     /// The lane is known to have events up to here.
     end: Offset,
     /// No event from `next` on was stored before this time.
     unread_since: Hlc,
-    /// The lane's entry in `Queue::pending`.
+    /// The lane's entry in `Queue::pending_lanes`.
     position: Option<Hlc>,
     /// See [`Queue::set_retained`].
     retained: Offset,
@@ -196,38 +197,39 @@ impl Reading {
     }
 }
 
-/// How much of the stream is in memory.
+/// Size of the read-ahead buffers of all lanes.
 #[derive(Debug, Default)]
 struct Load {
     events: usize,
     bytes: usize,
 }
 
-/// See the module.
+/// The state of a work queue on its coordinator.
 #[derive(Debug)]
 pub struct Queue {
     pub settings: Settings,
-    /// Of the group's row: rows of another term do not count.
+    /// The term in the group's row. Rows of other terms are ignored.
     pub term: u64,
-    /// Where lanes begin.
+    /// The start position of each lane.
     start: Cursor,
     lanes: BTreeMap<Lane, Reading>,
-    /// Memory of what they know of settled events.
+    /// Memory that the lanes use to track settled events.
     settled_bytes: usize,
-    /// Lanes with events that were read ahead.
+    /// Lanes with events in their read-ahead buffer.
     filled: BTreeSet<Lane>,
-    /// The lane that had its turn last.
+    /// Round-robin position among the lanes.
     turn: Lane,
-    /// Lanes of which nothing is read for now, so that they are not in the way of others, and since when their next event waits.
+    /// Lanes that are not read for now, to leave buffer space for others, with the time since which their next event
+    /// has waited.
     stuck: BTreeMap<Lane, Instant>,
     /// Lanes with buffered or unread events, by the earliest time at which their next event can have been stored.
     pending: BTreeSet<(Hlc, Lane)>,
     /// Lanes that are not read until the merge reaches them, and the size of their next batch.
     paused: BTreeMap<Lane, usize>,
-    /// Partitions were added, so any two lanes may share keys.
+    /// Whether partitions were ever added, in which case any two lanes may share keys.
     has_grown: bool,
     demand: Demand,
-    /// The worker that asked for events last, and when.
+    /// The worker that polled last, and the time of that poll.
     last_poll: Option<(Arc<str>, Instant)>,
     /// When a worker last polled or settled, or a job's last lease expired.
     last_active: Option<Instant>,
@@ -236,27 +238,26 @@ pub struct Queue {
     behind: BTreeMap<Place, Behind>,
     behind_bytes: usize,
     keys: Keys,
-    /// What may go to a worker before anything that was never tried. Some may have gone otherwise since.
+    /// Jobs that are leased before any untried event. Entries may be stale.
     free: Line,
-    /// The same of what waited for its key, once there is room for it.
+    /// Formerly blocked events, which are leased once the job table has capacity. Entries may be stale.
     ready: Line,
     /// Jobs that wait for a worker without other jobs.
     suspects: Line,
     /// Workers that run a suspect, and its lease.
     isolated: BTreeMap<Arc<str>, (Place, u64)>,
-    /// The worker that gets no jobs until it is free for a suspect, and when it last asked.
+    /// The worker that gets no jobs until it is free for a suspect, and the time of its last poll.
     draining: Option<(Arc<str>, Instant)>,
     letters: Letters,
     /// The dead letter of each redriven job.
     redriven_from: BTreeMap<Place, Place>,
-    /// The number of the last lease.
     last: u64,
-    /// Lanes of whose progress the log lacks something.
+    /// Lanes with progress that is not yet in the log.
     touched: BTreeSet<Lane>,
 }
 
 impl Queue {
-    /// One that has not begun.
+    /// Creates an empty queue that reads from `start`.
     pub fn new(settings: Settings, term: u64, start: Cursor) -> Self {
         Self {
             settings,
@@ -290,7 +291,7 @@ impl Queue {
         }
     }
 
-    /// The same queue from another place on. Its dead letters stay.
+    /// Returns a queue with the same settings and dead letters that reads from `start`.
     pub fn begin_at(&self, term: u64, start: Cursor) -> Self {
         let mut letters = Letters { changed: true, batch: None, ..self.letters.clone() };
         let reached = self.cursor();
@@ -298,7 +299,7 @@ impl Queue {
         Self { letters, last: self.last, ..Self::new(self.settings.clone(), term, start) }
     }
 
-    /// Changes its settings.
+    /// Replaces the settings, and rebuilds the lease order if key ordering was switched.
     pub fn set(&mut self, settings: Settings) {
         let is_ordered = settings.ordered_by_key != self.settings.ordered_by_key;
         self.settings = settings;
@@ -307,7 +308,7 @@ impl Queue {
         }
     }
 
-    /// Takes events of a lane, as the stream has them, and each [set apart](set_apart).
+    /// Buffers events of a lane, given in stream order. Each must have been passed to [`detach_buffers`].
     pub fn arrive(&mut self, lane: Lane, hlc: Hlc, events: Vec<v1::StoredEvent>, now: Now) {
         if let Some(last) = events.last() {
             let delay = self.settings.delay;
@@ -341,7 +342,7 @@ impl Queue {
         self.reindex(lane);
     }
 
-    /// The lane has nothing for workers from the read position up to `next`: only transaction markers and aborted events.
+    /// Advances a lane's read position to `next`, over offsets that hold only transaction markers and aborted events.
     pub fn pass_over(&mut self, lane: Lane, next: Offset) {
         if self.is_suspended(lane) {
             return;
@@ -352,18 +353,18 @@ impl Queue {
         });
     }
 
-    /// Whether what arrives for a lane is ignored for now.
+    /// Whether incoming events of a lane are currently ignored.
     fn is_suspended(&self, lane: Lane) -> bool {
         self.stuck.contains_key(&lane) || self.paused.contains_key(&lane)
     }
 
-    /// A lane's state. A new lane begins where the queue does.
+    /// Returns a lane's state. A new lane is created at the queue's start position.
     fn reading_of(&mut self, lane: Lane) -> &mut Reading {
         let begin = || Reading::new(Progress::new(self.start.next(lane.origin, lane.partition)));
         self.lanes.entry(lane).or_insert_with(begin)
     }
 
-    /// Changes what is known of a lane.
+    /// Applies `change` to a lane's state, and updates the memory accounting and the indexes.
     fn on_lane(&mut self, lane: Lane, change: impl FnOnce(&mut Reading)) {
         let reading = self.reading_of(lane);
         let before = reading.progress.memory();
@@ -373,7 +374,7 @@ impl Queue {
         self.reindex(lane);
     }
 
-    /// Updates `pending` and `touched` after a lane has changed.
+    /// Updates `pending_lanes` and `dirty_lanes` after a lane has changed.
     fn reindex(&mut self, lane: Lane) {
         let Some(reading) = self.lanes.get_mut(&lane) else { return };
         if reading.progress.has_changed() {
@@ -390,7 +391,7 @@ impl Queue {
         }
     }
 
-    /// Drops a lane's buffered events after the first `kept`. They are read again.
+    /// Drops a lane's buffered events after the first `keep_count`. They are read again.
     fn rewind(&mut self, lane: Lane, kept: usize) {
         let Some(reading) = self.lanes.get_mut(&lane) else { return };
         let dropped = reading.ahead.split_off(kept);
@@ -407,14 +408,14 @@ impl Queue {
         self.reindex(lane);
     }
 
-    /// Forgets what was read ahead, as nobody asks for it. It is read again.
+    /// Drops the read-ahead buffers of an idle queue. The events are read again when needed.
     pub fn rest(&mut self) {
         for lane in self.filled.clone() {
             self.rewind(lane, 0);
         }
     }
 
-    /// About how much memory the queue takes.
+    /// Returns the queue's estimated memory use in bytes.
     pub fn memory(&self) -> usize {
         let marks = if self.settings.delay.is_zero() { 0 } else { MARKS_BYTES };
         let lists = self.jobs.memory() + self.keys.memory() + self.lanes.len() * (LANE_BYTES + marks);
@@ -422,7 +423,7 @@ impl Queue {
         lists + events + self.settled_bytes + self.redriven_from.len() * REDRIVEN_BYTES
     }
 
-    /// Where the stream is to be read on.
+    /// Returns the position from which to continue reading the stream.
     pub fn reading(&self) -> Cursor {
         let mut cursor = self.start.clone();
         for (lane, reading) in &self.lanes {
@@ -433,7 +434,7 @@ impl Queue {
         cursor
     }
 
-    /// Whether more of the stream is to be read.
+    /// Suspends and resumes lanes as needed, and returns the reader's next action.
     pub fn wants(&mut self, now: Now) -> Wants {
         let goes_on = |(lane, since): &(&Lane, &Instant)| {
             let reading = self.lanes.get(*lane);
@@ -463,7 +464,8 @@ impl Queue {
         self.load.events >= AHEAD_EVENTS || self.load.bytes >= AHEAD_BYTES
     }
 
-    /// If a lane's next buffered event cannot be handed out soon, or no worker wants it: since when it waits.
+    /// Returns the time since which a lane's next buffered event has waited, if it cannot be leased soon or no worker
+    /// requests its lane.
     fn stalled_since(&self, lane: Lane, now: Now) -> Option<Instant> {
         let reading = self.lanes.get(&lane)?;
         let first = reading.ahead.front()?;
@@ -476,7 +478,7 @@ impl Queue {
         (is_full || is_delayed || !self.demand.has(lane)).then_some(since)
     }
 
-    /// Leases events to a worker. And when there may be more, where that is known.
+    /// Leases events to a worker. Also returns the time at which more may become available, if known.
     pub fn take(&mut self, wish: &Wish, now: Now) -> (Vec<Leased>, Option<Instant>) {
         self.pass(now);
         self.demand.note(&wish.lanes, |lane| self.lanes.contains_key(lane), now.instant);
@@ -513,7 +515,7 @@ impl Queue {
         wish: &Wish,
         now: Now,
     ) -> Leased {
-        // Lives of a queue that follow each other have no number in common, also where the clock goes back.
+        // Consecutive terms never share a lease id, even if the clock goes back.
         self.last = Hlc(self.last | (LIVES - 1)).tick(now.time).0 | (self.term % LIVES);
         let (number, until) = (self.last, now.instant + wish.lease.unwrap_or(self.settings.lease));
         if self.jobs.get(&place).is_none() {
@@ -528,7 +530,8 @@ impl Queue {
         Leased { place, number, tries: u32::from(tries.unwrap_or(1)), until, content }
     }
 
-    /// The next event that was tried before, or waited for its key. What is under way already needs no room: otherwise a full queue would stand still.
+    /// Returns the next retry or unblocked event. A retry needs no free job slot, because a full queue would otherwise
+    /// deadlock.
     fn next_free(&mut self, lanes: &Lanes) -> Option<Place> {
         while let Some(place) = self.free.pop(lanes) {
             self.jobs.list(&place, false);
@@ -552,7 +555,8 @@ impl Queue {
         !self.settings.ordered_by_key || key.is_none_or(|key| self.keys.first(key) == Some(place))
     }
 
-    /// The next event that was never tried, from one lane after the other. `next_at`: when there may be one.
+    /// Returns the next untried event, taking the lanes in turn. Sets `next_at` to the time at which a delayed event is
+    /// due.
     fn next_new(&mut self, lanes: &Lanes, now: Now, next_at: &mut Option<Instant>) -> Option<Untried> {
         if self.settings.ordered_by_key {
             return self.next_in_order(lanes, now, next_at);
@@ -610,7 +614,7 @@ impl Queue {
         Admission::Free((place, key, Some(content)))
     }
 
-    /// Takes what a worker says of an event. Also of one whose time is over, if nobody else has it yet.
+    /// Applies a worker's outcome for a lease. An expired lease is accepted until the event is leased again.
     pub fn settle(&mut self, place: Place, number: u64, outcome: Outcome, now: Now) -> Result<(), LeaseLost> {
         self.pass(now);
         self.last_active = Some(now.instant);
@@ -654,7 +658,7 @@ impl Queue {
         }
     }
 
-    /// Ends leases and delays whose time is over, or the first of them. Whether there were any.
+    /// Expires up to `MAX_EXPIRIES_PER_TICK` leases and delays. Returns whether any expired.
     pub fn pass(&mut self, now: Now) -> bool {
         self.jobs.clock.hear(now);
         let (max_tries, mut any) = (self.settings.max_tries, false);
@@ -685,7 +689,7 @@ impl Queue {
         any
     }
 
-    /// Whether the event was handled, or is dead, or came before the queue.
+    /// Whether the event was handled or dead-lettered, or lies before the queue's start.
     fn is_settled(&self, place: Place) -> bool {
         match self.lanes.get(&place.lane) {
             Some(reading) => reading.progress.is_settled(place.offset),
@@ -693,7 +697,7 @@ impl Queue {
         }
     }
 
-    /// The event is settled.
+    /// Removes a job and marks its event as settled.
     fn finish(&mut self, place: Place) {
         let Some(job) = self.jobs.remove(&place) else { return };
         if job.again {
@@ -704,7 +708,7 @@ impl Queue {
         self.leave(job.key, place);
     }
 
-    /// The event goes to the dead letters.
+    /// Marks a job for dead-lettering and releases its key.
     fn condemn(&mut self, place: Place) {
         let key = self.jobs.change(&place, |job, _| {
             job.stand = Stand::Dying;
@@ -713,14 +717,14 @@ impl Queue {
         self.leave(key.flatten(), place);
     }
 
-    /// The next event of its key has its turn.
+    /// Removes an event from its key's queue, and makes the key's next event available.
     fn leave(&mut self, key: Option<KeyHash>, place: Place) {
         if let Some(next) = key.and_then(|key| self.keys.leave(key, place)) {
             self.offer(next);
         }
     }
 
-    /// A worker may have it next.
+    /// Makes an event available for leasing.
     fn offer(&mut self, place: Place) {
         if self.behind.contains_key(&place) {
             self.ready.push(place);
@@ -730,14 +734,14 @@ impl Queue {
         }
     }
 
-    /// Makes anew whose turn it is, and what may go to a worker.
+    /// Rebuilds the per-key order and the lists of events that can be leased.
     fn put_in_order(&mut self) {
         self.keys.clear();
         (self.free, self.ready, self.suspects) = Default::default();
         self.jobs.list_none();
         let is_ordered = self.settings.ordered_by_key;
         let mut free = Vec::new();
-        // Who is at work has its turn.
+        // Leased jobs are inserted first, so that they stay first for their key.
         for is_at_work in [true, false] {
             for (place, job) in self.jobs.iter().filter(|(_, job)| job.stand != Stand::Dying) {
                 if matches!(job.stand, Stand::Leased { .. }) != is_at_work {

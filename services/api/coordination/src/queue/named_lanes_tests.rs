@@ -1,4 +1,4 @@
-//! Workers that take only some lanes, as members of share groups do.
+//! Tests workers that lease from only some lanes, as members of share groups do.
 
 use super::*;
 
@@ -28,7 +28,7 @@ fn a_lane_that_nobody_asks_for_makes_room_and_goes_on_when_somebody_does() {
     let (mut queue, begun) = (queue(false), Instant::now());
     arrive(&mut queue, 0, 0, &[""; 2 * AHEAD_EVENTS]);
     assert_eq!(take_of(&mut queue, &[0], at(begun, 0)).len(), 10);
-    // Its worker may only have been busy.
+    // The worker of lane 0 may just have been busy, so the lane is not evicted yet.
     assert_eq!(take_of(&mut queue, &[1], at(begun, 60_000)), []);
     assert_eq!(queue.wants(at(begun, 60_000)), Wants::Nothing);
     let later = at(begun, 61_000);

@@ -1,7 +1,7 @@
-//! Which events of a lane are settled: all before its floor, and some behind it. Pure.
+//! Tracks which events of a lane are settled: all below a floor, and individual ones above it.
 //!
-//! The log keeps what is behind the floor in chunks of [`CHUNK`] events, on [`CHUNKS`] rows that are used again and again. So a lane may be worked
-//! on so far ahead of its oldest open event, and no further.
+//! The log stores those above the floor as bitmaps of [`CHUNK_EVENTS`] events, in a ring of [`MAX_CHUNKS`] rows. This
+//! limits how far workers can get ahead of the lane's oldest unsettled event.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +9,13 @@ use meridian_types::Offset;
 
 use super::losses::{Loss, Losses};
 
-/// Events of a row.
+/// Number of events that one row covers.
 pub const CHUNK: u64 = 4096;
-/// Rows of a lane.
+/// Number of rows per lane.
 pub const CHUNKS: u64 = 256;
 const WORDS: usize = CHUNK as usize / 64;
 
-/// Memory of a chunk, and of a gap, with their places in the lists.
+/// Estimated memory per chunk and, below, per gap, including their map entries.
 const CHUNK_BYTES: usize = WORDS * 8 + 48;
 const GAP_BYTES: usize = 56;
 
@@ -28,30 +28,31 @@ struct Gone {
     is_lost: bool,
 }
 
-/// See the module.
+/// The settled offsets of one lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     floor: Offset,
-    /// From the floor's on.
+    /// Bitmaps of settled events by chunk number, starting at the floor's chunk.
     chunks: BTreeMap<u64, Bits>,
-    /// How many events of these are settled.
+    /// Number of set bits in `chunks`.
     settled: u64,
-    /// Disjoint ranges behind the floor, by their first offset. They are not stored: reading the lane again finds them again.
+    /// Disjoint ranges above the floor, by first offset. They are not stored, because reading the lane again finds
+    /// them.
     gone: BTreeMap<u64, Gone>,
-    /// Number of lost offsets in `gone`. They move to `losses` when the floor passes them.
+    /// Number of lost offsets in `skipped`. They move to `losses` when the floor passes them.
     pending_losses: u64,
     losses: Losses,
-    /// Chunks that the log is to keep.
+    /// Chunks that must be written to the log.
     changed: BTreeSet<u64>,
 }
 
 impl Progress {
-    /// Nothing behind this offset is settled.
+    /// Creates a state in which exactly the offsets below `floor` are settled.
     pub fn new(floor: Offset) -> Self {
         Self { floor, ..Self::default() }
     }
 
-    /// As it was kept. A chunk's bytes are those of [`Progress::take_changed`].
+    /// Restores the state from stored chunks, as returned by [`LaneProgress::take_dirty_chunks`].
     pub fn restored<'a>(
         floor: Offset,
         losses: Losses,
@@ -70,12 +71,12 @@ impl Progress {
         progress
     }
 
-    /// All before it are settled.
+    /// Returns the offset below which all events are settled.
     pub fn floor(&self) -> Offset {
         self.floor
     }
 
-    /// Whether the event may be settled while others before it are open.
+    /// Whether the offset is close enough to the floor to be settled out of order.
     pub fn has_room(&self, offset: Offset) -> bool {
         offset.0 / CHUNK < self.floor.0 / CHUNK + CHUNKS
     }
@@ -93,7 +94,7 @@ impl Progress {
         self.gone.range(..=offset).next_back().map(|(_, gone)| *gone).filter(|gone| gone.next > offset)
     }
 
-    /// The event is settled for good.
+    /// Marks an event as permanently settled.
     pub fn settle(&mut self, offset: Offset) {
         if self.is_settled(offset) {
             return;
@@ -106,17 +107,17 @@ impl Progress {
         self.advance();
     }
 
-    /// The offsets from `first` to before `next` hold nothing for workers.
+    /// Skips the offsets in `first..next`, which hold no events for workers.
     pub fn pass_over(&mut self, first: Offset, next: Offset) {
         self.skip(first, next, false);
     }
 
-    /// The events from `first` to before `next` are gone. Those that are not settled are lost.
+    /// Records that the events in `first..next` were deleted. The unsettled ones count as lost.
     pub fn lose(&mut self, first: Offset, next: Offset) {
         self.skip(first, next, true);
     }
 
-    /// A redriven event, which the lane has as settled, is lost.
+    /// Records the loss of a redriven event, which the lane already counts as settled.
     pub fn lose_settled(&mut self, offset: Offset) {
         self.losses.add(offset.0, offset.0 + 1);
         self.changed.insert(self.floor.0 / CHUNK);
@@ -137,7 +138,7 @@ impl Progress {
         }
     }
 
-    /// The ranges of unsettled offsets from `first` to before `next`.
+    /// Returns the ranges of unsettled offsets in `first..next`.
     pub fn open_runs(&self, first: Offset, next: Offset) -> Vec<(u64, u64)> {
         let (mut at, mut runs) = (first.max(self.floor).0, Vec::<(u64, u64)>::new());
         while at < next.0 {
@@ -160,7 +161,6 @@ impl Progress {
         runs
     }
 
-    /// Number of lost events.
     pub fn lost(&self) -> u64 {
         self.losses.count() + self.pending_losses
     }
@@ -176,7 +176,7 @@ impl Progress {
         &self.losses
     }
 
-    /// How many events behind the floor are settled, from `first` on.
+    /// Returns the number of settled events at or above both the floor and `first`.
     pub fn settled_from(&self, first: Offset) -> u64 {
         let first = first.max(self.floor).0;
         let (chunk, within) = (first / CHUNK, (first % CHUNK) as usize);
@@ -188,17 +188,17 @@ impl Progress {
         self.settled - earlier - passed
     }
 
-    /// About how much memory it takes.
+    /// Returns the estimated memory use in bytes.
     pub fn memory(&self) -> usize {
         self.chunks.len() * CHUNK_BYTES + self.gone.len() * GAP_BYTES + self.losses.memory()
     }
 
-    /// Whether [`Progress::take_changed`] has anything to return.
+    /// Whether [`LaneProgress::take_dirty_chunks`] has anything to return.
     pub fn has_changed(&self) -> bool {
         !self.changed.is_empty()
     }
 
-    /// The chunks that have changed since the last call, each with a bit for each of its events. Zeros at the end are left out.
+    /// Returns the bitmaps of the chunks that have changed since the last call, without trailing zero bytes.
     pub fn take_changed(&mut self) -> Vec<(u64, Vec<u8>)> {
         let bytes = |chunk: u64| {
             let bits = self.chunks.get(&chunk);
@@ -210,7 +210,7 @@ impl Progress {
         std::mem::take(&mut self.changed).into_iter().map(|chunk| (chunk, bytes(chunk))).collect()
     }
 
-    /// Has the log keep all of it.
+    /// Marks all chunks for writing to the log.
     pub fn keep_all(&mut self) {
         self.changed.insert(self.floor.0 / CHUNK);
         self.changed.extend(self.chunks.keys());
@@ -245,7 +245,7 @@ fn ones(words: &[u64]) -> u64 {
     words.iter().map(|word| u64::from(word.count_ones())).sum()
 }
 
-/// The first place from `from` on whose bit is 0, or [`CHUNK`].
+/// Returns the index of the first zero bit at or after `from`, or [`CHUNK_EVENTS`] if there is none.
 fn first_open(bits: &[u64; WORDS], from: usize) -> usize {
     let mut word = from / 64;
     let mut open = !bits[word] & (u64::MAX << (from % 64));

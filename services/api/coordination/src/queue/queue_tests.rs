@@ -1,4 +1,5 @@
-//! What a work queue promises, by example and by chance: with workers, times, crashes and restores as they may come.
+//! Tests the guarantees of a work queue, with examples and with random schedules of workers, timeouts, crashes and
+//! restores.
 
 use meridian_batch::Sequence;
 use meridian_storage::KeptRow;
@@ -55,7 +56,7 @@ fn queue(ordered_by_key: bool) -> Queue {
     Queue::new(settings(ordered_by_key), 1, Cursor::start(STREAM))
 }
 
-/// Events were stored at time 0.
+/// Returns the time `millis` after `start`. The test events are stored at time 0.
 fn at(begun: Instant, millis: u64) -> Now {
     Now { instant: begun + Duration::from_millis(millis), time: Timestamp(millis) }
 }
@@ -65,14 +66,14 @@ fn event(offset: u64, key: &str) -> v1::StoredEvent {
     v1::StoredEvent { offset, key, ..v1::StoredEvent::default() }
 }
 
-/// When that is makes no difference: they need not wait.
+/// Feeds events that arrived long ago, so that no delivery delay applies.
 fn arrive(queue: &mut Queue, partition: u32, first: u64, keys: &[&str]) {
     let events = (first..).zip(keys).map(|(offset, key)| event(offset, key)).collect();
     let before = Instant::now().checked_sub(Duration::from_secs(3_600)).unwrap();
     queue.arrive(lane(partition), Hlc::ZERO, events, at(before, 0));
 }
 
-/// Events of the first partition, which were stored at a time of their region's clock.
+/// Feeds events to partition 0 that were stored at `stored_ms` by their region's clock.
 fn arrive_at(queue: &mut Queue, first: u64, count: usize, stored_ms: u64, now: Now) {
     let events = (first..).take(count).map(|offset| event(offset, "")).collect();
     queue.arrive(lane(0), Hlc::at(Timestamp(stored_ms)), events, now);
@@ -94,16 +95,16 @@ fn counts(queue: &Queue) -> v1::QueueCounts {
     queue.counts(|_| false)
 }
 
-/// As a batch of its own, of a stream's only lane.
+/// Dead-letters the failed jobs as one batch in the only lane of `stream`.
 fn bury(queue: &mut Queue, stream: StreamId, end: u64) {
-    let (dying, None) = queue.dying(10).unwrap() else { panic!("they are in no batch yet") };
+    let (dying, None) = queue.dying(10).unwrap() else { panic!("the failed jobs must not be in a batch yet") };
     let letters = dying.iter().map(|dying| (dying.place, dying.number)).collect();
     let batch = LetterBatch { stream, producer: ProducerId(5), sequence: Sequence::ZERO, letters };
     queue.bury(Some(batch.clone()));
     queue.buried(&batch, (Lane { stream, ..lane(0) }, Offset(end)));
 }
 
-/// Letters of a stream's only lane, each behind the last.
+/// Builds a redrive batch of consecutive dead letters in the only lane of `stream`.
 fn part(stream: StreamId, from: u64, letters: &[Option<Place>]) -> Part {
     let driven = |place: &Option<Place>| place.map(|place| Driven { place, key: None, is_gone: false });
     let letters = (from + 1..).map(Offset).zip(letters.iter().map(driven)).collect();
@@ -129,7 +130,7 @@ fn back(delay: Option<u64>, untried: bool) -> Outcome {
 #[test]
 fn events_go_to_workers_one_by_one_and_lanes_take_turns() {
     let (mut queue, now) = (queue(false), at(Instant::now(), 0));
-    // However they were published: as one batch each, here.
+    // Each partition's events arrive as one batch, which must not affect the order.
     (0..3).for_each(|partition| arrive(&mut queue, partition, 0, &[""; 40]));
     let six: Vec<_> = (0..6).flat_map(|_| places(&take(&mut queue, 1, now))).collect();
     assert_eq!(six, [(0, 0), (1, 0), (2, 0), (0, 1), (1, 1), (2, 1)]);
@@ -158,7 +159,7 @@ fn who_says_nothing_loses_its_event_to_the_next() {
     assert_eq!(queue.settle(second[0].place, second[0].number, Outcome::Done, late), Ok(()));
     assert_eq!(queue.settle(second[0].place, second[0].number, Outcome::Done, late), Err(LeaseLost));
     assert_eq!(queue.cursor().next(lane(0).origin, Partition(0)), Offset(1));
-    // Its time was over, too, but nobody else had it yet: nothing is done twice without need.
+    // This lease has expired too, but the event was not leased again, so the late result is accepted.
     let much_later = at(begun, 80_000);
     assert_eq!(queue.settle(first[1].place, first[1].number, Outcome::Done, much_later), Ok(()));
     assert!(take(&mut queue, 2, much_later).is_empty() && queue.is_idle());
@@ -203,7 +204,7 @@ fn what_fails_too_often_goes_to_the_dead_letters_once_and_can_be_driven_again() 
     queue.settle(rejected[0].place, rejected[0].number, no, at(begun, time)).unwrap();
     assert_eq!((counts(&queue).dead, queue.look_up(place(0, 0)).state()), (2, State::Dead));
 
-    let (dying, None) = queue.dying(10).unwrap() else { panic!("they are in no batch yet") };
+    let (dying, None) = queue.dying(10).unwrap() else { panic!("the failed jobs must not be in a batch yet") };
     let said: Vec<_> = dying.iter().map(|dying| (dying.tries, dying.reason.as_str())).collect();
     assert_eq!(said, [(3, "busy"), (1, "no such customer")]);
     let letters = dying.iter().map(|dying| (dying.place, dying.number)).collect();
@@ -266,7 +267,7 @@ fn letters_stay_in_sight_when_others_go_elsewhere_and_not_when_their_stream_is_g
     assert_eq!((without(elsewhere).dead, without(elsewhere).lost), (2, 1));
     assert_eq!((without(DEAD).dead, without(DEAD).lost), (1, 2));
 
-    // The first one's retention has dropped a letter: nobody tells of that alone.
+    // Retention has deleted a dead letter from the first stream, which is not reported individually.
     let mut left = part(DEAD, 1, &[Some(place(0, 1))]);
     left.from = Offset(0);
     assert_eq!(queue.drive(left, 9, &call), Some(Next::More));
@@ -340,7 +341,7 @@ fn a_queue_without_room_for_more_goes_on_with_what_it_has() {
     others.for_each(|place| assert!(queue.jobs.add(place, Job::new(None))));
     assert!(!queue.jobs.has_room());
 
-    // The next event of the key has its turn, and no place.
+    // The key's next event is unblocked, but the job table is full.
     queue.settle(first[0].place, first[0].number, Outcome::Reject("never".into()), at(begun, 0)).unwrap();
     assert!(take(&mut queue, 9, at(begun, 0)).is_empty());
     bury(&mut queue, DEAD, 1);
@@ -359,7 +360,7 @@ fn a_million_events_under_way_take_a_quarter_of_a_gibibyte_at_most() {
     }
     let each = queue.memory() / EVENTS;
     assert!(each <= 230, "{each} bytes each: docs/develop/queues.md says 230");
-    // However many leases end at once, others have their turn between.
+    // A mass expiry is spread over several ticks, so that other work can run in between.
     queue.put_in_order();
     let many = Wish { bytes: usize::MAX, ..wish("w", 5_000) };
     assert_eq!(queue.take(&many, at(begun, 0)).0.len(), 5_000);
@@ -398,7 +399,7 @@ fn a_delay_is_as_long_as_was_asked_for_whatever_clocks_do() {
     let (mut queue, begun) = (queue(false), Instant::now());
     queue.set(Settings { delay: Duration::from_secs(5), ..settings(false) });
     let hour = 3_600_000;
-    // The clock of their region is ahead, or was, so that its times stand still.
+    // The origin region's clock is or was ahead, so its HLC times stand still.
     arrive_at(&mut queue, 0, 1, hour, at(begun, 0));
     arrive_at(&mut queue, 1, 1, hour, at(begun, 1_000));
     let until =
@@ -433,7 +434,7 @@ fn an_event_that_is_read_again_waits_since_it_was_first_seen() {
 
 #[test]
 fn a_queue_that_is_made_again_knows_no_lease_of_the_one_before() {
-    // The clock stands still, so that nothing else tells them apart.
+    // The clock stands still, so only the term distinguishes the lease ids.
     let now = at(Instant::now(), 0);
     let leased = |term| {
         let mut queue = Queue::new(settings(false), term, Cursor::start(STREAM));
@@ -521,7 +522,7 @@ struct Held {
     until: u64,
 }
 
-/// A queue with its log, its stream, its workers and its dead letters.
+/// A simulated queue with its log, stream, workers and dead letters.
 struct World {
     queue: Queue,
     ordered: bool,
@@ -530,13 +531,13 @@ struct World {
     time: u64,
     /// The keys of each lane's events.
     lanes: [Vec<String>; 2],
-    /// Leases that were told, the old ones too.
+    /// All leases that workers have received, including old ones.
     told: Vec<(Place, u64)>,
     held: BTreeMap<Place, Held>,
-    /// Of these a worker said that they are done, and of these it was told that it is kept.
+    /// Events that a worker reported as done. `confirmed_done` holds those whose report was persisted.
     said: BTreeSet<Place>,
     done: BTreeSet<Place>,
-    /// By producer: whoever publishes again under the same one changes nothing.
+    /// Dead letters by producer. Publishing again with the same producer has no effect.
     dead: BTreeMap<i64, Vec<Place>>,
 }
 
@@ -560,7 +561,8 @@ impl World {
         &self.lanes[place.lane.partition.0 as usize][place.offset.0 as usize]
     }
 
-    /// Has the log keep what has changed, or only so many rows of it before the node dies. False: nobody is told.
+    /// Writes the changed rows to the log, or crashes after `crash_after` rows. Returns `false` after a crash, when no
+    /// worker gets a response.
     fn keep(&mut self, dies_after: Option<usize>) -> bool {
         let rows: BTreeMap<Bytes, Bytes> =
             self.queue.take_rows(&id()).into_iter().map(|row| (row.key, row.value)).collect();
@@ -634,13 +636,13 @@ impl World {
             Outcome::Extend(time) if is_kept => {
                 self.held.insert(place, Held { number, until: self.time + millis(time) });
             }
-            // It has the time that it had, at least.
+            // The lease lasts at least until its previous deadline.
             Outcome::Extend(_) => {}
             Outcome::Done if is_kept => {
                 self.done.insert(place);
                 self.held.remove(&place);
             }
-            // Where that is not kept it may still have it, or somebody else.
+            // If the outcome was not persisted, either this worker or another one may hold the lease.
             _ => {
                 self.held.remove(&place);
             }
@@ -670,7 +672,7 @@ impl World {
         self.keep(dies_after);
     }
 
-    /// Dead letters that were not driven yet.
+    /// Returns the dead letters that have not been redriven.
     fn letters(&self) -> Vec<Place> {
         let driven = self.queue.driven(DEAD).next(lane(0).origin, Partition(0));
         self.dead.values().flatten().copied().skip(driven.0 as usize).collect()
@@ -686,11 +688,11 @@ impl World {
         let letters = (from.0 + 1..).map(Offset).zip(self.letters().into_iter().map(driven)).collect();
         let call = Bytes::from(format!("{} {from}", self.time));
         assert!(self.queue.drive(Part { lane, from, letters }, most, &call).is_some());
-        // All of it is in one frame.
+        // A redrive is written in one frame, so a crash loses all of it or none.
         self.keep(dies.then_some(0));
     }
 
-    /// What is counted as it changes is what a walk over all events finds.
+    /// Asserts that the incremental counts match a scan of all events.
     fn check(&self) {
         let queue = &self.queue;
         queue.jobs.check();
@@ -707,7 +709,7 @@ impl World {
         assert_eq!(counted, (settled, ahead, behind));
     }
 
-    /// Handles all that is left. Then nothing may be missing.
+    /// Handles all remaining events, and asserts that none is lost.
     fn finish(&mut self) {
         for _ in 0..1_000 {
             self.time += 1_000_000;

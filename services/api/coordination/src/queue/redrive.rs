@@ -1,4 +1,5 @@
-//! How dead letters are driven again: from each stream that has any, each once, and once for each call, however often that is sent. Pure.
+//! Redrives dead letters from all of a queue's dead-letter streams. Each is redriven once, and repeating a call has no
+//! further effect.
 
 use std::collections::BTreeMap;
 
@@ -10,46 +11,47 @@ use super::jobs::{Job, KeyHash, Place, Stand};
 use super::letters::{Call, Grave, Redriven};
 use super::losses::Loss;
 
-/// A dead letter of this queue, as it is driven.
+/// One of this queue's dead letters, read for a redrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Driven {
     pub place: Place,
     pub key: Option<KeyHash>,
-    /// The stream has dropped the event, and the letter does not have its content.
+    /// Whether the stream has deleted the event and the dead letter lacks its content.
     pub is_gone: bool,
 }
 
-/// A part of a stream of dead letters, after each of whose events one may stop.
+/// Consecutive events of a dead-letter lane. A redrive may stop after any of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
     pub lane: Lane,
     pub from: Offset,
-    /// Each with the offset behind it; none: it is not this queue's.
+    /// For each event, the offset after it and its entry. The entry is `None` if the event is not a dead letter of this
+    /// queue.
     pub letters: Vec<(Offset, Option<Driven>)>,
 }
 
-/// How it goes on behind a part.
+/// The next step of a redrive after a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
     More,
-    /// The next letter is stored, and the queue does not know it yet: it can be driven in a moment.
+    /// The next dead letter is stored, but the queue has not recorded that yet. It can be redriven shortly.
     Early,
-    /// There is no room for more, or so many were asked for.
+    /// The job table is full, or the requested limit is reached.
     Over,
 }
 
 impl Queue {
-    /// The streams that had dead letters of the queue, the first one first.
+    /// Returns the streams that have held the queue's dead letters, in order of id.
     pub fn graves(&self) -> Vec<StreamId> {
         self.letters.graves.keys().copied().collect()
     }
 
-    /// How many dead letters can be driven.
+    /// Returns the number of dead letters that can be redriven.
     pub fn dead(&self) -> u64 {
         self.letters.graves.values().map(Grave::left).sum()
     }
 
-    /// A stream of dead letters begins there by now: what was before is gone.
+    /// Records the first retained offsets of a dead-letter stream.
     pub fn begins(&mut self, stream: StreamId, lanes: &BTreeMap<Lane, Offset>) {
         let Some(grave) = self.letters.graves.get_mut(&stream) else { return };
         grave.begin = Cursor::start(stream);
@@ -58,7 +60,7 @@ impl Queue {
         }
     }
 
-    /// How far a stream's dead letters were driven.
+    /// Returns the position up to which a stream's dead letters have been redriven.
     pub fn driven(&self, stream: StreamId) -> Cursor {
         self.letters.graves.get(&stream).map_or_else(|| Cursor::start(stream), |grave| grave.driven.clone())
     }
@@ -68,7 +70,7 @@ impl Queue {
         self.letters.graves.get(&stream).cloned().unwrap_or_else(|| Grave::new(stream))
     }
 
-    /// Corrects the count after a reset: `valid` of the letters that `counted` includes can still be redriven.
+    /// Corrects the count after a reset: `valid` of the dead letters counted in `snapshot` can still be redriven.
     pub fn recount(&mut self, counted: &Grave, valid: u64) {
         let Some(grave) = self.letters.graves.get_mut(&counted.driven.stream) else { return };
         if grave.needs_recount && grave.driven == counted.driven {
@@ -82,14 +84,14 @@ impl Queue {
         self.redriven_from.get(&place).copied()
     }
 
-    /// Dead letters that went with their streams do not count any more.
+    /// Removes the records of dead-letter streams that have been deleted.
     pub fn forget_graves(&mut self, is_deleted: impl Fn(StreamId) -> bool) {
         let before = self.letters.graves.len();
         self.letters.graves.retain(|stream, _| !is_deleted(*stream));
         self.letters.changed |= self.letters.graves.len() < before;
     }
 
-    /// What came of a call. From now on it is always answered so.
+    /// Finishes a redrive call and returns its result. Repeats of the call get the same result.
     pub fn answer(&mut self, call: &Bytes) -> Redriven {
         self.letters.changed = true;
         let Call { told, is_over, .. } = self.letters.call(call);
@@ -97,7 +99,8 @@ impl Queue {
         *told
     }
 
-    /// Has events be tried anew for a call, `most` at most over all of its parts. None: somebody else has driven this part meanwhile.
+    /// Requeues the events of a batch, up to `limit` across all batches of the call. Returns `None` if another call has
+    /// already redriven this batch.
     pub fn drive(&mut self, part: Part, most: u32, call: &Bytes) -> Option<Next> {
         let Part { lane, from, letters } = part;
         let mut cursor = self.driven(lane.stream);
@@ -111,7 +114,7 @@ impl Queue {
         let (mut driven, mut goes_on) = (0, Next::More);
         for (next, letter) in letters {
             if let Some(Driven { place, key, is_gone }) = letter {
-                // Passed over now, it could never be driven.
+                // If the cursor moved past this dead letter now, it could never be redriven.
                 if self.jobs.get(&place).is_some_and(|job| job.stand == Stand::Dying) {
                     goes_on = Next::Early;
                     break;
@@ -133,7 +136,8 @@ impl Queue {
             cursor.set(lane.origin, lane.partition, next);
         }
         let grave = self.letters.grave(lane.stream);
-        // Of those that the stream has dropped nobody tells one by one.
+        // Dead letters deleted by retention are not reported individually, so the count is reset at the end of the
+        // stream.
         let is_empty = grave.end.lanes().next().is_some() && cursor.has_reached(&grave.end);
         grave.dead = if is_empty { 0 } else { grave.dead.saturating_sub(driven) };
         grave.driven = cursor;
@@ -150,7 +154,8 @@ impl Queue {
         }
     }
 
-    /// False: it is under way, or still to come.
+    /// Creates a job for a settled event. Returns `false` if the event is unsettled or already has a job, or if the
+    /// table is full.
     fn give_again(&mut self, place: Place, key: Option<KeyHash>) -> bool {
         if !self.is_settled(place) || self.jobs.get(&place).is_some() {
             return false;

@@ -1,7 +1,8 @@
-//! Accounts for events that the stream dropped before a worker handled them. Pure.
+//! Accounts for events that the stream deleted before a worker handled them.
 //!
-//! A loss is final once the reader meets the gap. Without workers nothing is read, so losses are also derived from where the lanes begin. Those
-//! are not stored: the events may still exist in a region that is unreachable now.
+//! A loss is final once the reader reaches the gap. Without workers nothing is read, so losses are also derived from
+//! the lanes' first retained offsets. Those losses are not stored: the events may still exist in a region that is
+//! unreachable now.
 
 use meridian_types::{Cursor, Lane, Offset};
 
@@ -10,13 +11,13 @@ use super::losses::Loss;
 use super::{Queue, Reading};
 
 impl Queue {
-    /// The reader met a gap: the lane's events from the read position up to `next` are gone.
+    /// Records a gap: the lane's events from the read position up to `next` have been deleted.
     pub fn lose(&mut self, lane: Lane, next: Offset) {
         if self.is_suspended(lane) {
             return;
         }
         let from = self.reading_of(lane).next;
-        // A worker may still finish a job that is under way. Otherwise the job is given up at its next try.
+        // A worker may still finish a job in progress. Otherwise the job is abandoned at its next try.
         let under_way: Vec<Offset> = self.jobs.within(lane, from, next).map(|(offset, _)| offset).collect();
         self.on_lane(lane, |reading| {
             for offset in under_way {
@@ -28,7 +29,7 @@ impl Queue {
         });
     }
 
-    /// The event of this lease can no longer be read.
+    /// Counts a leased job as lost, because its event can no longer be read.
     pub fn give_up(&mut self, place: Place, number: u64) {
         // If its last lease has expired meanwhile, the dead letter reports it.
         let is_its = |job: &Job| job.number == number && job.stand != Stand::Dying;
@@ -40,14 +41,14 @@ impl Queue {
         self.finish(place);
     }
 
-    /// Notes the first offset of a lane that any reachable region still has, and the first that was not trimmed.
+    /// Records the first offset of a lane that any reachable region still has, and the first that was not trimmed.
     pub fn set_retained(&mut self, lane: Lane, retained: Offset, untrimmed: Offset) {
         let reading = self.reading_of(lane);
         (reading.retained, reading.untrimmed) = (retained.max(untrimmed), untrimmed);
     }
 
-    /// The offsets from `first` to before `next` hold only transaction markers and aborted events. No effect unless the lane's read position
-    /// is `first`.
+    /// Skips the offsets in `first..next`, which hold only transaction markers and aborted events. Has no effect unless
+    /// the lane's read position is `first`.
     pub fn skip_hidden(&mut self, lane: Lane, first: Offset, next: Offset) {
         if self.reading_of(lane).next == first {
             self.pass_over(lane, next);

@@ -1,4 +1,4 @@
-//! Events that the stream drops under a queue, and dead letters that a reset makes obsolete.
+//! Tests events that the stream deletes before a queue handles them, and dead letters that a reset makes obsolete.
 
 use super::*;
 
@@ -64,7 +64,7 @@ fn a_dead_job_that_cannot_be_redriven_is_lost() {
     arrive(&mut queue, 0, 0, &[""]);
     reject(&mut queue, now);
     bury(&mut queue, DEAD, 2);
-    // After a takeover, one job can have two letters.
+    // After a takeover, one job can have two dead letters.
     let mut letters = part(DEAD, 0, &[Some(place(0, 0)); 2]);
     for (_, letter) in &mut letters.letters {
         letter.as_mut().unwrap().is_gone = true;

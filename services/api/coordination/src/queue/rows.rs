@@ -1,7 +1,8 @@
-//! How the log keeps a queue: rows of bounded size, whose keys are used again and again. Pure.
+//! Stores a queue in the log as rows of bounded size with reused keys, and loads it again.
 //!
-//! Behind what all rows of a group's queue begin with: of settled events partition u32 ‖ origin u32 ‖ chunk mod 256 u8, of jobs their page u16, of the
-//! dead letters nothing. Rows are written in the order of their keys. So an event is settled before its job is gone, and that before its letter is.
+//! After the group's key prefix, a row of settled events has partition u32 ‖ origin u32 ‖ chunk mod 256 u8, a row of
+//! jobs has its page u16, and the dead-letter row has nothing. Rows are written in key order, so an event is settled
+//! before its job is removed, and the job is removed before the dead-letter row changes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,12 +24,13 @@ use crate::group::Now;
 use crate::queue_settings::{Settings, WAIT_MOST};
 use crate::stored::{GroupId, row};
 
-/// The longest time that a lease may have left, and a delay: clocks of two nodes may differ, and one may have jumped.
+/// Caps the remaining time of a restored lease, as the next constant does for a delay. The clocks of two nodes may
+/// differ or jump.
 const LEASED_MOST: Duration = Duration::from_secs(12 * 3600);
 const DELAYED_MOST: Duration = Duration::from_millis(WAIT_MOST);
 
 impl Queue {
-    /// What the log is to keep of what has changed since the last call.
+    /// Returns the rows that have changed since the last call, to be written to the log.
     pub fn take_rows(&mut self, id: &GroupId) -> Vec<KeptRow> {
         let (term, mut rows) = (self.term, Vec::new());
         for lane in std::mem::take(&mut self.touched) {
@@ -59,7 +61,7 @@ impl Queue {
         rows
     }
 
-    /// Has the log keep all of it: it has come from another one.
+    /// Marks the whole state for writing, after it was loaded from another log.
     pub fn keep_all(&mut self) {
         for (lane, reading) in &mut self.lanes {
             reading.progress.keep_all();
@@ -143,15 +145,16 @@ impl Queue {
     }
 }
 
-/// A queue that comes back from its rows. They are taken one by one, in the order of their keys: a large queue does not fit into memory twice.
+/// Rebuilds a queue from its rows. They are loaded one at a time, in key order, because a large queue does not fit into
+/// memory twice.
 #[derive(Debug)]
 pub struct Restoring {
     queue: Queue,
     id: GroupId,
-    /// What the keys of its rows begin with, in their order.
+    /// The key prefixes of the queue's rows, in ascending order.
     pub keys: [Vec<u8>; 3],
     now: Now,
-    /// What is settled of each lane, until all of that is there.
+    /// Each lane's floor and settled chunks, buffered until all have been loaded.
     settled: BTreeMap<Lane, (u64, Vec<v1::StoredSettled>)>,
 }
 
@@ -163,12 +166,12 @@ impl Restoring {
         Self { queue, id: id.clone(), keys, now, settled: BTreeMap::new() }
     }
 
-    /// About how much memory it takes by now.
+    /// Returns the estimated memory use so far, in bytes.
     pub fn memory(&self) -> usize {
         self.queue.memory()
     }
 
-    /// Takes the next row. One of another term does not count.
+    /// Loads the next row. Rows of other terms are ignored.
     pub fn take(&mut self, KeptRow { key, value }: &KeptRow) {
         let (term, [settled_key, jobs_key, letters_key]) = (self.queue.term, &self.keys);
         if let Some(rest) = key.strip_prefix(&settled_key[..]) {
@@ -191,10 +194,11 @@ impl Restoring {
         }
     }
 
-    /// The queue. Its leases go on until their time is over.
+    /// Returns the loaded queue. Its leases stay valid until they expire.
     pub fn finish(mut self) -> Queue {
         self.begin_lanes();
-        // An event that dies again must not be taken for one of the last batch.
+        // New lease ids must exceed those in the last batch, so that a job that fails again is not mistaken for part
+        // of it.
         let buried = self.queue.letters.batch.iter().flat_map(|batch| &batch.letters);
         let last = buried.map(|(_, number)| *number).max().unwrap_or(0);
         self.queue.last = self.queue.last.max(last);
@@ -219,7 +223,7 @@ impl Restoring {
         let place = Place { lane, offset: Offset(stored.offset) };
         self.queue.last = self.queue.last.max(stored.number);
         let reading = self.queue.lanes.get(&lane);
-        // The log may have kept that it is settled, and not any more that it is not under way.
+        // A crash may have persisted the settled bit but not the removal of the job.
         let is_settled = reading.is_some_and(|reading| reading.progress.is_settled(place.offset));
         if is_settled && !stored.again {
             return;
@@ -322,7 +326,7 @@ impl Letters {
             batch: Some(batch).filter(|batch| !batch.letters.is_empty()),
             changed: false,
         };
-        // Rows of before tell of all streams together.
+        // Rows in the older format have one count for all streams.
         for driven in stored.driven.iter().filter_map(|bytes| Cursor::from_bytes(bytes).ok()) {
             let stream = driven.stream;
             known.grave(stream).driven = driven;
@@ -340,7 +344,7 @@ fn lane(id: &GroupId, partition: u32, origin: Option<&v1::Origin>) -> Option<Lan
     Some(Lane { stream: id.stream, partition: Partition(partition), origin })
 }
 
-/// Of what a key of settled events ends with.
+/// Parses the lane from the key suffix of a row of settled events.
 fn lane_of(id: &GroupId, rest: &[u8]) -> Option<Lane> {
     let (partition, rest) = rest.split_first_chunk::<4>()?;
     let origin = Origin::from_u32(u32::from_be_bytes(*rest.first_chunk::<4>()?));

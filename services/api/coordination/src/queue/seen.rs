@@ -1,7 +1,7 @@
-//! Since when the events of a lane wait. Pure.
+//! Tracks when the delivery delay of a lane's events started.
 //!
-//! From when they were stored, if the clocks are right. Where those of their region run ahead, or have, it is remembered when the events were first
-//! seen: so none waits for longer from then on. And what waits already is not given sooner because this node's clock jumps.
+//! With correct clocks, the delay starts when an event is stored. If the origin region's clock is or was ahead, it
+//! starts when the event is first seen here. A jump of this node's clock does not release waiting events early.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -10,14 +10,16 @@ use meridian_types::{Hlc, Offset};
 
 use crate::group::Now;
 
-/// Events that came within such a part of their delay are remembered together. Where clocks are wrong it is kept no more exactly.
+/// Events that arrive within the delay divided by this number share one span. That is the precision when clocks are
+/// wrong.
 const PART: u32 = 25;
-/// So many marks there are at most.
+/// Upper bound on the number of spans per lane.
 const MARKS: usize = 32;
-/// About how much memory a lane's take.
+/// Estimated memory of one lane's spans.
 pub const MARKS_BYTES: usize = MARKS * size_of::<Mark>();
 
-/// The events from where the last mark ends to before `end`. They wait since some time from `first` to `last`.
+/// The events from the end of the previous span up to `end`, exclusive. Their delays started between `first` and
+/// `last`.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     end: Offset,
@@ -25,19 +27,20 @@ struct Mark {
     last: Instant,
 }
 
-/// See the module.
+/// The start times of the delays of a lane's events, as spans in offset order.
 #[derive(Debug, Default)]
 pub struct Seen(VecDeque<Mark>);
 
 impl Seen {
-    /// Notes that all events before `end` are there, the last of which was stored then. They are to wait for `delay`.
+    /// Records that all events before `end` have arrived, and that the last was stored at `stored_at`. `delay` is the
+    /// queue's delivery delay.
     pub fn note(&mut self, end: Offset, stored: Hlc, delay: Duration, now: Now) {
         let mut since = by_clocks(stored, now);
         if let Some(known) = self.0.back_mut() {
             if end <= known.end {
                 return;
             }
-            // They were stored one after the other, whatever the clocks say.
+            // Events are stored in offset order, even if the clocks disagree.
             since = since.max(known.last);
             if since <= known.first + delay / PART {
                 (known.end, known.last) = (end, since);
@@ -45,7 +48,7 @@ impl Seen {
             }
         }
         self.0.push_back(Mark { end, first: since, last: since });
-        // Of those that wait no more one mark is enough.
+        // Spans whose delay has passed are merged into one.
         while let [passed, next, ..] = self.0.make_contiguous()
             && next.last + delay <= now.instant
         {
@@ -54,7 +57,7 @@ impl Seen {
         }
     }
 
-    /// Since when an event waits that was stored then.
+    /// Returns the time at which an event's delay started.
     pub fn since(&self, offset: Offset, stored: Hlc, now: Now) -> Instant {
         let since = by_clocks(stored, now);
         let mark = self.0.get(self.0.partition_point(|mark| mark.end <= offset));
@@ -62,7 +65,7 @@ impl Seen {
     }
 }
 
-/// What is still to come, by its time, is there now.
+/// Converts a storage time to an instant. A time in the future counts as now.
 fn by_clocks(stored: Hlc, now: Now) -> Instant {
     let age = Duration::from_millis(now.time.0.saturating_sub(stored.time().0));
     now.instant.checked_sub(age).unwrap_or(now.instant)
@@ -75,7 +78,7 @@ mod tests {
 
     use super::*;
 
-    /// The node's own clock when a test begins, in milliseconds.
+    /// The node's wall-clock time at the start of a test.
     const TIME: u64 = 1_000_000;
     const DELAY: Duration = Duration::from_secs(5);
 

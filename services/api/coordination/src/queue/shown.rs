@@ -1,4 +1,4 @@
-//! What a queue tells of itself. Pure.
+//! Read-only queries on a queue: its cursor, counts, workers and the status of single events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::group::Now;
 use crate::queue_settings::millis;
 
 impl Queue {
-    /// All before it is settled.
+    /// Returns the position before which all events are settled.
     pub fn cursor(&self) -> Cursor {
         let mut cursor = self.start.clone();
         for (lane, reading) in &self.lanes {
@@ -26,7 +26,7 @@ impl Queue {
         cursor
     }
 
-    /// How many retained events behind the cursor are settled.
+    /// Returns the number of retained, settled events after the cursor, by partition.
     pub fn settled_behind(&self) -> BTreeMap<Partition, u64> {
         let mut settled = BTreeMap::new();
         for (lane, reading) in &self.lanes {
@@ -35,7 +35,7 @@ impl Queue {
         settled
     }
 
-    /// Workers that have events: how many each, and when it was last heard.
+    /// Returns the workers that hold leases, by name, with each one's lease count and last activity.
     pub fn workers(&self) -> BTreeMap<Arc<str>, (u32, Instant)> {
         let mut by_name: BTreeMap<Arc<str>, (u32, Instant)> = BTreeMap::new();
         for (worker, events, heard) in self.jobs.workers() {
@@ -45,7 +45,7 @@ impl Queue {
         by_name
     }
 
-    /// The worker that asked for events last, and when.
+    /// Returns the worker that polled last, and the time of that poll.
     pub fn last_poll(&self) -> Option<(&str, Instant)> {
         self.last_poll.as_ref().map(|(worker, polled)| (worker_name(worker), *polled))
     }
@@ -56,22 +56,22 @@ impl Queue {
         since.map_or(Duration::ZERO, |since| now.instant.saturating_duration_since(since))
     }
 
-    /// Whether events are on their way to the dead letters.
+    /// Whether any jobs are waiting to be dead-lettered.
     pub fn has_dying(&self) -> bool {
         !self.jobs.dying().is_empty()
     }
 
-    /// Whether nothing is under way, and no time has to be watched.
+    /// Whether the queue has no jobs, and therefore no timers.
     pub fn is_idle(&self) -> bool {
         self.jobs.is_empty()
     }
 
-    /// When the next lease or delay ends.
+    /// Returns the earliest deadline of any lease or delay.
     pub fn next_timer(&self) -> Option<Instant> {
         self.jobs.next_timer()
     }
 
-    /// How much is under way. `is_deleted`: of a stream that may have had dead letters.
+    /// Returns the queue's counts by state. Dead letters in streams for which `is_deleted` holds count as lost.
     pub fn counts(&self, is_deleted: impl Fn(StreamId) -> bool) -> v1::QueueCounts {
         let (tally, dying) = (self.jobs.tally(), self.jobs.dying().len() as u64);
         let lost = self.letters.graves.iter().filter(|(stream, _)| is_deleted(**stream));
@@ -87,13 +87,14 @@ impl Queue {
         }
     }
 
-    /// Which event of its key has its turn before this one.
+    /// Returns the active event of `key`, if it blocks the event at `position`.
     fn goes_before(&self, place: Place, key: Option<KeyHash>) -> Option<Place> {
         let first = key.filter(|_| self.settings.ordered_by_key).and_then(|key| self.keys.first(key));
         first.filter(|first| *first != place)
     }
 
-    /// Where an event is. Of what is settled it does not know whether it is in the dead letters, and of what waits not whether it is there.
+    /// Returns an event's status. The queue does not know whether a settled event was dead-lettered, or whether a
+    /// waiting event exists.
     pub fn look_up(&self, place: Place) -> v1::GetQueuedEventResponse {
         if let Some(loss) = self.loss(place) {
             let reason = match loss {
@@ -124,7 +125,7 @@ impl Queue {
         behind(self.goes_before(place, key), v1::GetQueuedEventResponse::default())
     }
 
-    /// Until when an event is delayed that was never tried, and stored then. None: it is not.
+    /// Returns the end of an untried event's delivery delay, or `None` if the event is not delayed.
     pub fn delayed_until(&self, place: Place, stored: Hlc, now: Now) -> Option<Timestamp> {
         let unseen = Seen::default();
         let seen = self.lanes.get(&place.lane).map_or(&unseen, |reading| &reading.seen);

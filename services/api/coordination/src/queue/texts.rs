@@ -1,11 +1,11 @@
-//! Texts that events share: the names of workers, and why tries failed. Each is there once, for as long as an event has it. Pure.
+//! Interns the strings that jobs share: worker names and failure reasons. Each is stored once and reference-counted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// So much memory they take at most. Events beyond that go without: texts are for people.
+/// Memory limit of the pool. Further strings are replaced by the empty string, since they are only informational.
 const MOST_BYTES: usize = 16 << 20;
-/// What one takes besides its bytes, in all lists.
+/// Memory that an entry uses in all indexes, in addition to the string's bytes.
 const TEXT_BYTES: usize = 200;
 
 /// Separates a worker's name from the id of its process.
@@ -21,30 +21,30 @@ pub fn worker_name(key: &str) -> &str {
     key.split_once(ID_SEPARATOR).map_or(key, |(name, _)| name)
 }
 
-/// The number of a text. The default is that of no text.
+/// The id of an interned string. The default id stands for the empty string.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Text(u32);
 
 #[derive(Debug)]
 struct Shared {
     text: Arc<str>,
-    /// How many events have it.
+    /// Number of references from jobs.
     events: u32,
 }
 
-/// See the module.
+/// A reference-counted string interner with a memory limit.
 #[derive(Debug, Default)]
 pub struct Texts {
     numbers: HashMap<Arc<str>, Text>,
-    /// By number, from 1 on.
+    /// Entries indexed by id minus 1.
     all: Vec<Option<Shared>>,
-    /// Numbers that are free again.
+    /// Ids that can be reused.
     vacant: Vec<Text>,
     bytes: usize,
 }
 
 impl Texts {
-    /// The number of a text, which an event is to [hold](Texts::hold) then.
+    /// Interns a string. The caller must then [acquire](StringPool::acquire) the returned id.
     pub fn note(&mut self, text: &str) -> Text {
         if let Some(known) = self.numbers.get(text) {
             return *known;
@@ -70,7 +70,7 @@ impl Texts {
         number
     }
 
-    /// The number of a text that an event has.
+    /// Returns the id of a string, if it is interned.
     pub fn find(&self, text: &str) -> Option<Text> {
         if text.is_empty() { Some(Text::default()) } else { self.numbers.get(text).copied() }
     }
@@ -80,14 +80,14 @@ impl Texts {
         shared.map_or("", |shared| &*shared.text)
     }
 
-    /// An event has it.
+    /// Increments a string's reference count.
     pub fn hold(&mut self, text: Text) {
         if let Some(shared) = self.shared(text) {
             shared.events += 1;
         }
     }
 
-    /// An event has it no more.
+    /// Decrements a string's reference count, and frees the string at zero.
     pub fn release(&mut self, text: Text) {
         let Some(shared) = self.shared(text) else { return };
         shared.events -= 1;
@@ -101,7 +101,7 @@ impl Texts {
         self.numbers.remove(&gone);
     }
 
-    /// About how much memory they take.
+    /// Returns the estimated memory use in bytes.
     pub fn memory(&self) -> usize {
         self.bytes
     }

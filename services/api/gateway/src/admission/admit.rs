@@ -1,5 +1,6 @@
-//! Finds the tenant and the stream that a request names. What the caller may not do is refused before anything is looked up, so that
-//! nobody learns what is there.
+//! Resolves the tenant and stream that a request names.
+//!
+//! Permissions are checked before any lookup, so an unauthorized caller cannot discover what exists.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -13,14 +14,14 @@ use meridian_wire::{ApiError, Reason, v1};
 use crate::gateway::Gateway;
 use meridian_types::Cursor;
 
-/// So many tenants an error names.
+/// Maximum number of tenants listed in an error message.
 const NAMED: usize = 20;
 
 impl Gateway {
-    /// Whether the call may do what it is for in an organisation: as one of its owners, or by its permission on the cluster.
+    /// Checks that the caller owns `organisation` or has the call's permission on the cluster.
     ///
     /// # Errors
-    /// PERMISSION_DENIED, whether it is there or not.
+    /// PERMISSION_DENIED, whether or not the organisation exists.
     pub fn may_as_owner(&self, state: &Catalog, organisation: &str) -> Result<(), ApiError> {
         let row = state.billing().organisation(organisation);
         if self.principal().zip(row).is_some_and(|(principal, row)| row.is_owned_by(principal)) {
@@ -32,7 +33,7 @@ impl Gateway {
         })
     }
 
-    /// The principal for a tenant.
+    /// Authorizes the call on `tenant` and returns the principal that acts in it.
     ///
     /// # Errors
     /// NOT_READY, BAD_NAME, INVALID_ARGUMENT, PERMISSION_DENIED, TENANT_NOT_FOUND.
@@ -43,7 +44,7 @@ impl Gateway {
     }
 
     fn tenant_name(&self, tenant: &str) -> Result<TenantName, ApiError> {
-        // Calls check for themselves whether they need more.
+        // Calls that need a fully ready node check that themselves.
         self.check_readable()?;
         if tenant.is_empty() {
             return self.own_tenant();
@@ -51,11 +52,12 @@ impl Gateway {
         TenantName::new(tenant).map_err(|error| ApiError::new(Reason::BadName, error.to_string()))
     }
 
-    /// The tenant of a request that names none: the caller's home tenant, or else the only one in which it has grants. It is `default`
-    /// for a caller without grants, with a grant on the whole cluster, or without authentication.
+    /// Returns the tenant for a request that names none: the caller's home tenant, or else the only one in which it has
+    /// grants. This is `default` for a caller without grants, with a grant on the whole cluster, or without
+    /// authentication.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT: there are several.
+    /// INVALID_ARGUMENT if several tenants qualify.
     pub fn own_tenant(&self) -> Result<TenantName, ApiError> {
         let Some(principal) = self.principal() else { return Ok(TenantName::default()) };
         let state = self.catalog().state();
@@ -64,10 +66,10 @@ impl Gateway {
         }
         let mut tenants: Vec<TenantName> = match state.access().grants().tenants_of(principal) {
             Some(tenants) => tenants,
-            // So it stays the same one when others are made.
+            // Prefer `default`, so that the choice does not change when other tenants are created.
             None if state.tenant_named(&TenantName::default()).is_some() => return Ok(TenantName::default()),
             None => {
-                // The cluster's own is nobody's who names none.
+                // The system tenant is never chosen implicitly.
                 let names = state.tenants_after(None).map(|row| &row.name);
                 names.filter(|name| !name.is_system()).take(NAMED + 1).cloned().collect()
             }
@@ -101,11 +103,11 @@ impl Gateway {
         Ok(Principal { tenant: tenant.id, tenant_name: name })
     }
 
-    /// A stream of the caller's tenant, by name. A name that is unknown here is STREAM_NOT_FOUND only if this node's catalog is known
-    /// to be current.
+    /// Looks up a stream of the caller's tenant by name. An unknown name is STREAM_NOT_FOUND only if this node's
+    /// catalog is known to be current.
     ///
     /// # Errors
-    /// Those of [`Gateway::admit`], STREAM_NOT_FOUND, CATALOG_UNAVAILABLE.
+    /// The errors of [`Gateway::admit_tenant`], STREAM_NOT_FOUND, CATALOG_UNAVAILABLE.
     pub async fn stream(
         &self,
         stream: Option<&v1::StreamRef>,
@@ -113,10 +115,10 @@ impl Gateway {
         self.stream_meant(stream, 0).await
     }
 
-    /// The same, if the caller gives the stream's id; 0: any stream of that name.
+    /// Like [`Gateway::stream`], but also checks the stream's id. An `id` of 0 matches any stream of that name.
     ///
     /// # Errors
-    /// Those of [`Gateway::stream`], and STREAM_RECREATED if the name is a later stream's.
+    /// The errors of [`Gateway::stream`], and STREAM_RECREATED if the name now belongs to a newer stream.
     pub async fn stream_meant(
         &self,
         stream: Option<&v1::StreamRef>,
@@ -131,10 +133,11 @@ impl Gateway {
         }
     }
 
-    /// The same from a catalog that has every acknowledged change. It does not wait while this node holds its read lease.
+    /// Looks up a stream in a catalog that has every acknowledged change. Does not wait while this node holds its read
+    /// lease.
     ///
     /// # Errors
-    /// Those of [`Gateway::stream_meant`].
+    /// See [`Gateway::stream_with_id`].
     pub(crate) async fn current_stream(
         &self,
         stream: Option<&v1::StreamRef>,
@@ -146,11 +149,11 @@ impl Gateway {
         is_meant(&row, id).map(|()| (principal, row))
     }
 
-    /// The same after a round trip to the catalog's leader, for a request which shows that its client has seen a newer catalog than this
-    /// node's. Another node can show a change before it is acknowledged, so the lease does not cover that.
+    /// Looks up a stream after a round trip to the catalog leader, for a client that has seen a newer catalog than this
+    /// node's. Another node can expose a change before it is acknowledged, so the read lease does not cover this case.
     ///
     /// # Errors
-    /// Those of [`Gateway::stream_meant`].
+    /// See [`Gateway::stream_with_id`].
     pub(crate) async fn newest_stream(
         &self,
         stream: Option<&v1::StreamRef>,
@@ -162,7 +165,7 @@ impl Gateway {
         is_meant(&row, id).map(|()| (principal, row))
     }
 
-    /// Looks a stream up in this node's copy of the catalog.
+    /// Looks up a stream in this node's catalog replica.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND.
@@ -180,14 +183,14 @@ impl Gateway {
         })
     }
 
-    /// The principal and the stream's name, without a lookup.
+    /// Authorizes the call on a stream without looking the stream up. Returns the principal and the stream name.
     pub fn named(&self, stream: Option<&v1::StreamRef>) -> Result<(Principal, StreamName), ApiError> {
         let (tenant, name) = self.names(stream)?;
         self.may(&Resource::Stream(tenant.clone(), name.clone()))?;
         Ok((self.acting_for(tenant)?, name))
     }
 
-    /// The same for a consumer group, whose name is the last.
+    /// Authorizes the call on a consumer group. Returns the principal, the stream name and the group name.
     pub(crate) fn named_group(
         &self,
         stream: Option<&v1::StreamRef>,
@@ -211,7 +214,7 @@ impl Gateway {
         Ok((tenant, name))
     }
 
-    /// A cursor before a deleted stream's stray events and behind all others.
+    /// Returns a cursor positioned at a deleted stream's stray events, after all its other events.
     pub(crate) async fn before_strays(&self, stream: StreamId) -> Result<Cursor, ApiError> {
         let state = self.catalog().state();
         let deletion = state.deletion(stream).ok_or_else(|| settled(stream))?;
@@ -225,13 +228,13 @@ impl Gateway {
         Ok(cursor)
     }
 
-    /// A deleted stream that still has something to decide.
+    /// Returns a deleted stream whose deletion is not settled yet.
     pub fn deleted_stream(&self, stream: StreamId) -> Result<Arc<StreamRow>, ApiError> {
         let state = self.catalog().state();
         state.deletion(stream).map(|deletion| deletion.stream.clone()).ok_or_else(|| settled(stream))
     }
 
-    /// The same, where the caller names the stream too.
+    /// Like `deleted_stream`, but also checks the stream name that the caller gave.
     pub(crate) fn deleted_stream_named(
         &self,
         named: Option<&v1::StreamRef>,
@@ -239,7 +242,7 @@ impl Gateway {
     ) -> Result<Arc<StreamRow>, ApiError> {
         let (principal, name) = self.named(named)?;
         let row = self.deleted_stream(stream)?;
-        // Who may not read it does not learn its name.
+        // Do not reveal the name to a caller who is not allowed to read the stream.
         if row.tenant != principal.tenant || !self.sees_stream(&principal.tenant_name, &row.name) {
             return Err(settled(stream));
         }
@@ -250,7 +253,7 @@ impl Gateway {
         Ok(row)
     }
 
-    /// The stream of a subscription; none: it is gone.
+    /// Returns the stream that a subscription reads, or `None` if it no longer exists.
     pub fn row_to_read(&self, stream: StreamId, is_deleted: bool) -> Option<Arc<StreamRow>> {
         let state = self.catalog().state();
         let deleted = state.deletion(stream).filter(|_| is_deleted).map(|deletion| &deletion.stream);
@@ -299,7 +302,7 @@ fn how_made(tenant: &TenantName, name: &StreamName, regions: &[&str]) -> String 
     }
 }
 
-/// Checks that a caller means this stream.
+/// Checks that `id` is 0 or the id of `row`.
 fn is_meant(row: &StreamRow, id: u64) -> Result<(), ApiError> {
     if id == 0 || id == row.id.0 {
         return Ok(());
@@ -312,8 +315,8 @@ fn is_meant(row: &StreamRow, id: u64) -> Result<(), ApiError> {
     Err(ApiError::new(Reason::StreamNotFound, message))
 }
 
-/// The error for a deleted stream whose name was given to a new one. Publishers continue with the new one by its
-/// details.
+/// Returns the error for a deleted stream whose name was reused. Publishers use its details to switch to the new
+/// stream.
 pub(crate) fn recreated(row: &StreamRow, meant: StreamId) -> ApiError {
     let message =
         format!("stream {} was deleted and created again: its id is now {}, not {meant}", row.name, row.id);

@@ -1,4 +1,4 @@
-//! Who a caller is: the API key that it shows with a call, or else the certificate of its connection.
+//! Authenticates a caller by the API key of its call or, failing that, by the certificate of its connection.
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Request};
@@ -11,7 +11,7 @@ use meridian_wire::{ApiError, Reason};
 use crate::gateway::caller::{KnownBy, LoggedIn};
 use meridian_transport::connections::Connection;
 
-/// Why it is not known who calls.
+/// The reason why authentication failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallerRefused {
     #[error(
@@ -30,13 +30,13 @@ pub enum CallerRefused {
          for a service or a user, or an API key"
     )]
     NoCaller(String),
-    /// A certificate outlives the service account that it names.
+    /// A certificate can outlive the service account that it names.
     #[error(
         "the certificate was issued for {0}, but that service account does not exist; create it with \
          `meridian service-account create {0}`"
     )]
     NoAccount(PrincipalName),
-    /// The same whether there is such a principal or not, and whatever keys it has.
+    /// The SCRAM proof is wrong. The message does not reveal whether the principal exists or which keys it has.
     #[error(
         "the password is mistyped, revoked or expired, or does not work with SCRAM. The password must be \
          an API key of {0}. The username must be the key's principal, such as billing or \
@@ -53,7 +53,7 @@ pub enum CallerRefused {
 }
 
 impl CallerRefused {
-    /// Whether a node that has just started may not have heard of the caller yet.
+    /// Whether the error could come from an outdated catalog on a node that has just started.
     pub fn may_be_news(&self) -> bool {
         matches!(self, Self::Key(KeyRefused::Unknown(_)) | Self::NoAccount(_) | Self::NotProven(_))
     }
@@ -65,7 +65,7 @@ impl From<CallerRefused> for ApiError {
     }
 }
 
-/// The API key in a call's metadata, if it shows one.
+/// Returns the API key in a call's metadata, if there is one.
 fn key_of(headers: &HeaderMap) -> Result<Option<ApiKey>, CallerRefused> {
     let Some(value) = headers.get(AUTHORIZATION) else { return Ok(None) };
     let text = value.to_str().ok().and_then(|text| text.split_once(' '));
@@ -73,26 +73,27 @@ fn key_of(headers: &HeaderMap) -> Result<Option<ApiKey>, CallerRefused> {
     Ok(Some(key.ok_or(CallerRefused::NoBearer)?.parse()?))
 }
 
-/// Whom a certificate speaks for.
+/// Returns the client principal that a certificate was issued for.
 fn principal_of(names: &CertificateNames) -> Result<PrincipalName, CallerRefused> {
     let caller = names.caller().and_then(|name| caller_named(&name).ok());
     caller.ok_or_else(|| CallerRefused::NoCaller(names.to_string()))
 }
 
-/// The same by the name in it alone.
+/// Parses the name in a certificate as a client principal.
 ///
 /// # Errors
-/// It is no caller's.
+/// Fails if the name is invalid or identifies a node.
 pub(crate) fn caller_named(name: &str) -> Result<PrincipalName, CallerRefused> {
-    // Nodes call each other, elsewhere.
+    // Nodes call each other on the peer listener, not here.
     let caller = PrincipalName::new(name).ok().filter(|principal| principal.kind() != Kind::Node);
     caller.ok_or_else(|| CallerRefused::NoCaller(name.to_owned()))
 }
 
-/// Who calls. A key goes before a certificate: it is of this call, and the certificate of all calls of the connection.
+/// Identifies the caller. An API key takes precedence over a certificate, because the key belongs to this call and the
+/// certificate to the whole connection.
 ///
 /// # Errors
-/// [`CallerRefused`]: neither is there, or what is there does not count.
+/// [`AuthError`] if credentials are missing or invalid.
 pub(crate) fn caller_of<B>(
     state: &Catalog,
     now: Timestamp,
@@ -111,10 +112,10 @@ pub(crate) fn caller_of<B>(
     Ok((principal, KnownBy::Certificate))
 }
 
-/// Whoever has logged in before, if that counts still.
+/// Identifies the caller of an existing login session, and checks that its credential is still valid.
 ///
 /// # Errors
-/// [`CallerRefused`]: their key or their account is gone.
+/// [`AuthError`] if the key or the account is gone.
 pub(crate) fn known_by(
     state: &Catalog,
     now: Timestamp,
@@ -129,7 +130,7 @@ pub(crate) fn known_by(
     }
 }
 
-/// Whom a key speaks for that was shown before.
+/// Returns the principal of a previously verified key, if the key is still valid.
 fn holder_of(state: &Catalog, now: Timestamp, id: KeyId) -> Result<&PrincipalName, KeyRefused> {
     match state.access().key(id) {
         Some(key) if key.is_valid_at(now) => Ok(&key.principal),
@@ -138,10 +139,11 @@ fn holder_of(state: &Catalog, now: Timestamp, id: KeyId) -> Result<&PrincipalNam
     }
 }
 
-/// Whether a caller that was known is so now. Whether its certificate itself still counts, the connection knows.
+/// Checks that an authenticated caller's credential is still valid. The connection checks the validity of the
+/// certificate itself.
 ///
 /// # Errors
-/// [`CallerRefused`]: its key or its account is gone.
+/// [`AuthError`] if the key or the account is gone.
 pub(crate) fn still_known(
     state: &Catalog,
     now: Timestamp,
@@ -157,7 +159,8 @@ pub(crate) fn still_known(
     }
 }
 
-/// Lets an operator's HTTP request in that shows an API key with a permission on the cluster, as Prometheus can. Gives the key's id.
+/// Admits an operator's HTTP request, such as a Prometheus scrape, if its API key has `permission` on the cluster.
+/// Returns the key's id.
 ///
 /// # Errors
 /// UNAUTHENTICATED, PERMISSION_DENIED.

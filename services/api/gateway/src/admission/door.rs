@@ -1,4 +1,4 @@
-//! A service behind the door: made for each call, with a gateway that acts for its caller alone.
+//! A tower service that admits each call and then builds the inner service with a gateway scoped to the caller.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -18,7 +18,7 @@ use meridian_transport::metering::patience;
 
 type Answer = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
-/// Lets calls in to what `service` makes.
+/// Authenticates each call and passes it to a service built by `service`.
 #[derive(Clone)]
 pub struct Door<F> {
     gateway: Gateway,
@@ -63,7 +63,8 @@ where
     }
 }
 
-/// Refuses a client that has talked to another founding of this cluster, and names this node's founding in the answer.
+/// Rejects a client that has talked to another bootstrap of this cluster, and adds this node's bootstrap id to the
+/// response.
 fn with_founding(
     gateway: Gateway,
     request: Request<Body>,

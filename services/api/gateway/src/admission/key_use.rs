@@ -1,5 +1,6 @@
-//! When API keys were last seen, noted in the catalog: a first use at once, later ones by the hour. So who uses none for long is found
-//! in the list.
+//! Records in the catalog when each API key was last used, so that unused keys can be found.
+//!
+//! A first use is recorded immediately, later uses at most once an hour.
 
 use std::time::Duration;
 
@@ -8,16 +9,15 @@ use meridian_metadata::catalog::{AccessChange, Catalog, Change};
 
 use crate::gateway::Gateway;
 
-/// How exact it is,
+/// Precision of a key's `last_used` time.
 const TO_THE: Duration = Duration::from_secs(3600);
-/// and how often it is noted: many keys with one command.
+/// Interval at which key uses are written to the catalog, many keys per command.
 const NOTE_EVERY: Duration = Duration::from_secs(30);
-/// Between two commands, however many keys are used for the first time.
+/// Minimum pause between flushes, however many keys are used for the first time.
 const GAP: Duration = Duration::from_secs(1);
-/// So many with one.
 const AT_ONCE: usize = 1000;
 
-/// A key was seen.
+/// Queues a use of the key for the catalog, unless its `last_used` time is recent.
 pub fn note_used(gateway: &Gateway, state: &Catalog, id: KeyId) {
     let now = gateway.clock().now();
     let is_noted = |last: u64| now.0 < last.saturating_add(TO_THE.as_millis() as u64);
@@ -27,7 +27,7 @@ pub fn note_used(gateway: &Gateway, state: &Catalog, id: KeyId) {
     }
 }
 
-/// Notes the use of keys for as long as the node runs.
+/// Writes queued key uses to the catalog for as long as the node runs.
 pub async fn keep_noting_keys(gateway: Gateway) {
     loop {
         tokio::select! {
@@ -39,7 +39,7 @@ pub async fn keep_noting_keys(gateway: Gateway) {
             let change = Change::ChangeAccess(AccessChange::NoteKeysUsed(ids.to_vec()));
             match gateway.propose_change(change).await {
                 Ok(_) => gateway.used_keys().noted(ids),
-                // They are noted next time.
+                // The ids stay queued for the next flush.
                 Err(error) => tracing::debug!(%error, "failed to record API key usage; will retry"),
             }
         }

@@ -1,5 +1,6 @@
-//! Logging in, at the console or where another protocol is spoken: a key or a certificate is shown once. The calls of the session then come through
-//! the door like all others.
+//! Session login for the console and for non-gRPC protocols.
+//!
+//! The client presents a key or certificate once. The session's calls then go through admission like any other.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,10 +17,10 @@ use crate::gateway::Gateway;
 use crate::gateway::caller::LoggedIn;
 
 impl Gateway {
-    /// Lets somebody log in with an API key. Who may not is noted for the audit stream.
+    /// Logs in with an API key. Failures are recorded for the audit stream.
     ///
     /// # Errors
-    /// UNAUTHENTICATED: what is wrong with the key. NOT_READY.
+    /// UNAUTHENTICATED if the key is invalid. NOT_READY.
     pub fn log_in(&self, key: &str, from: SocketAddr) -> Result<Arc<StoredKey>, ApiError> {
         let state = self.catalog().state();
         match valid_key(&state, self.clock().now(), key) {
@@ -31,7 +32,7 @@ impl Gateway {
         }
     }
 
-    /// The same by a proof of SCRAM, with what the client is answered.
+    /// Logs in with a SCRAM proof. Returns the key and the server signature for the client.
     ///
     /// # Errors
     /// See [`Gateway::log_in`].
@@ -47,17 +48,17 @@ impl Gateway {
                 return Ok((key.clone(), signature));
             }
             Some((key, _)) => KeyRefused::Expired(key.id).into(),
-            // Clients want an answer that only one who knows the key can give.
+            // SCRAM cannot succeed without a key: the client expects a signature derived from it.
             None if !self.config().authentication => CallerRefused::NotAsked,
             None => CallerRefused::NotProven(without_secrets(proof.principal.as_str())),
         };
         Err(self.refuse_login(refused, from))
     }
 
-    /// The same by a certificate, of which the name is given that is in it.
+    /// Logs in with the principal name from a client certificate.
     ///
     /// # Errors
-    /// UNAUTHENTICATED: it is nobody's who may call. NOT_READY.
+    /// UNAUTHENTICATED if the name is not a valid client principal. NOT_READY.
     pub fn log_in_as(&self, name: &str, from: SocketAddr) -> Result<PrincipalName, ApiError> {
         let known = caller_named(name).and_then(|caller| {
             known_by(&self.catalog().state(), self.clock().now(), &LoggedIn::Certificate(caller))
@@ -65,7 +66,7 @@ impl Gateway {
         known.map(|(principal, _)| principal).map_err(|refused| self.refuse_login(refused, from))
     }
 
-    /// The error for somebody who may not, noted for the audit stream.
+    /// Records a failed login for the audit stream and returns the error for the client.
     pub fn refuse_login(&self, refused: CallerRefused, from: SocketAddr) -> ApiError {
         let error = self.unknown(refused);
         self.for_call("/session", &HeaderMap::new(), Some(from)).refused(&error);

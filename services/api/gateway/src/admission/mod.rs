@@ -1,8 +1,7 @@
-//! Admission, the one door: every call of the client listener passes it before anything else looks at it.
+//! Authenticates and authorizes every call on the client listener before a service handles it.
 //!
-//! Flows in: a call's path, metadata and connection, then the tenant and stream that its request names. Flows out: a gateway that acts for the
-//! caller alone and lets it do what it was granted, the stream's row, or a refusal. Nothing behind it may look at credentials, and
-//! it must never do what was asked for.
+//! Admission yields a `Gateway` that is scoped to the caller and its grants, and resolves the tenant and stream that
+//! the request names. It never performs the requested operation, and no later layer inspects credentials.
 
 pub mod admit;
 pub mod credentials;

@@ -1,4 +1,4 @@
-//! What a caller may do: what its grants let it, for as long as they do.
+//! Authorizes calls against the caller's grants, and rechecks long-running calls.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::gateway::Gateway;
 use crate::gateway::caller::{Caller, Known, KnownBy};
 use meridian_transport::connections::Connection;
 
-/// How often it is looked whether an open call is still allowed.
+/// Interval at which an open call is authorized again.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 impl Gateway {
-    /// The gateway for one call of a client.
+    /// Authenticates a client call and returns a gateway scoped to its caller.
     ///
     /// # Errors
-    /// UNAUTHENTICATED; PERMISSION_DENIED for a call that needs something on the whole cluster.
+    /// UNAUTHENTICATED. PERMISSION_DENIED if the call needs a cluster-wide permission that the caller lacks.
     pub(crate) fn admit_call<B>(&self, request: &Request<B>) -> Result<Self, ApiError> {
         let connection = request.extensions().get::<Connection>().cloned();
         if !self.config().authentication {
@@ -37,12 +37,12 @@ impl Gateway {
         self.admit_principal(request.uri().path(), principal, by, connection)
     }
 
-    /// The error for somebody who is not known.
+    /// Converts an authentication failure into an API error: NOT_READY if this node may just not know the caller yet.
     pub(super) fn unknown(&self, refused: CallerRefused) -> ApiError {
         if refused.may_be_news() && !self.is_ready() { self.not_ready() } else { refused.into() }
     }
 
-    /// The same for a call that another node passes on, which has looked who calls.
+    /// Admits a call forwarded by another node, which has already authenticated the caller.
     ///
     /// # Errors
     /// See [`Gateway::admit_call`].
@@ -53,7 +53,7 @@ impl Gateway {
         let name = headers.get(PRINCIPAL_KEY).and_then(|value| value.to_str().ok()?.parse().ok());
         match name {
             Some(name) => self.admit_principal(path, name, KnownBy::Node, None),
-            // Nodes ask each other for themselves, too, and for nothing that takes a permission.
+            // Nodes also call each other on their own behalf, but only methods that need no permission.
             None if needs_of(path) == Some(Needs::Name) => Ok(self.on_behalf_of(Caller::Nobody)),
             None => Err(ApiError::new(
                 Reason::Unauthenticated,
@@ -63,7 +63,7 @@ impl Gateway {
         }
     }
 
-    /// The gateway for calls of a path that a principal makes.
+    /// Returns a gateway scoped to `principal` for calls to `path`.
     ///
     /// # Errors
     /// See [`Gateway::admit_call`].
@@ -75,7 +75,7 @@ impl Gateway {
         connection: Option<Connection>,
     ) -> Result<Self, ApiError> {
         let Some(needs) = needs_of(path) else {
-            // The service says so, too, but a call that is not in the table is nobody's.
+            // Deny methods that are missing from the permission table, although the service would reject them too.
             return Err(ApiError::new(
                 Reason::PermissionDenied,
                 format!("cannot call {path}: this method is not available to any principal"),
@@ -89,10 +89,10 @@ impl Gateway {
         Ok(admitted)
     }
 
-    /// Whether the call may do what it is for on this.
+    /// Checks that the caller has the call's permission on `resource`.
     ///
     /// # Errors
-    /// PERMISSION_DENIED, whether it is there or not.
+    /// PERMISSION_DENIED, whether or not the resource exists.
     pub fn may(&self, on: &Resource) -> Result<(), ApiError> {
         let Caller::Known(known) = self.caller() else { return Ok(()) };
         self.decide(known, on)?;
@@ -124,25 +124,25 @@ impl Gateway {
         })
     }
 
-    /// Whether the caller finds a row in a list.
+    /// Whether `resource` is visible to the caller in list results.
     pub fn sees(&self, on: &Resource) -> bool {
         let Caller::Known(known) = self.caller() else { return true };
         let Needs::Permission(permission, _) = known.needs else { return true };
         self.catalog().state().access().decide(&known.principal, permission, on).is_ok()
     }
 
-    /// The same for a stream.
+    /// Whether the stream is visible to the caller in list results.
     pub fn sees_stream(&self, tenant: &TenantName, stream: &StreamName) -> bool {
         self.principal().is_none() || self.sees(&Resource::Stream(tenant.clone(), stream.clone()))
     }
 
-    /// Whether the caller was granted anything that concerns a tenant.
+    /// Whether the caller has any grant that applies to `tenant`.
     pub fn sees_any_of(&self, tenant: &TenantName) -> bool {
         let Some(principal) = self.principal() else { return true };
         self.catalog().state().access().grants().has_any_in(principal, tenant)
     }
 
-    /// Who calls, where that is asked.
+    /// Returns the caller's principal, or `None` for anonymous and internal calls.
     pub fn principal(&self) -> Option<&PrincipalName> {
         match self.caller() {
             Caller::Known(known) => Some(&known.principal),
@@ -150,7 +150,7 @@ impl Gateway {
         }
     }
 
-    /// Resolves once a call that goes on for long is not allowed any more: its key was revoked or has expired, or a grant was taken away.
+    /// Resolves when a long-running call loses access because its key was revoked or expired, or a grant was removed.
     pub async fn until_refused(&self) -> ApiError {
         let Caller::Known(known) = self.caller() else { return std::future::pending().await };
         loop {
@@ -161,7 +161,8 @@ impl Gateway {
         }
     }
 
-    /// The same for streams that go on over another connection: also once theirs is too old.
+    /// Like [`Gateway::until_access_revoked`], but also resolves when the TLS connection is too old. For streams that
+    /// can resume on a new connection.
     pub(crate) async fn until_moved(&self) -> ApiError {
         let too_old = async {
             let connection = self.caller().connection().filter(|connection| connection.is_encrypted());
@@ -179,10 +180,10 @@ impl Gateway {
         }
     }
 
-    /// Whether the caller is still who it was when it was let in.
+    /// Checks that the credential with which the caller authenticated is still valid.
     ///
     /// # Errors
-    /// UNAUTHENTICATED: its key was revoked or has expired, or its account is gone.
+    /// UNAUTHENTICATED if the key was revoked or has expired, or the account is gone.
     pub fn check_still_known(&self) -> Result<(), ApiError> {
         let Caller::Known(known) = self.caller() else { return Ok(()) };
         Ok(still_known(&self.catalog().state(), self.clock().now(), &known.principal, known.by)?)

@@ -1,4 +1,4 @@
-//! Changes: each is recorded before it is made, and so is what it came to.
+//! Audits mutating calls: records each request before it is applied, and its outcome afterwards.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -20,12 +20,12 @@ use crate::audit::request::{AuditContext, NewKey, summarise, truncate};
 use crate::gateway::Gateway;
 use crate::gateway::incoming::Incoming;
 
-/// The longest message of an error in a record, in characters.
+/// Maximum length of an error message in an audit record.
 const MESSAGE: usize = 500;
 
 type Answer = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
-/// What a call came to.
+/// The outcome of a call, as written to its audit record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ended {
     outcome: String,
@@ -33,7 +33,6 @@ pub struct Ended {
 }
 
 impl Ended {
-    /// By its result.
     pub fn of<T>(result: &Result<T, ApiError>) -> Self {
         result.as_ref().map_or_else(Self::with, |_| Self::well())
     }
@@ -42,12 +41,11 @@ impl Ended {
         Self { outcome: "OK".to_owned(), message: None }
     }
 
-    /// There was nothing to do.
+    /// The outcome of a no-op.
     fn unchanged() -> Self {
         Self { outcome: "UNCHANGED".to_owned(), message: None }
     }
 
-    /// Of one that did not do what it was for.
     pub fn with(error: &ApiError) -> Self {
         Self::badly(error.reason.as_str().to_owned(), &error.message)
     }
@@ -63,7 +61,7 @@ impl Ended {
         }
     }
 
-    /// By an answer, which is given back.
+    /// Buffers a response to determine the outcome, and returns both.
     async fn of_answer(call: &Call, answer: Response<Body>) -> (Self, Response<Body>) {
         let error =
             |headers: &HeaderMap| Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
@@ -86,20 +84,20 @@ impl Ended {
         (ended, Response::from_parts(parts, whole(bytes, trailers)))
     }
 
-    /// Adds it to a call's record.
+    /// Sets the outcome fields of an audit event.
     pub fn put_into(self, event: AuditEvent) -> AuditEvent {
         AuditEvent { outcome: Some(self.outcome), message: self.message, ..event }
     }
 }
 
-/// The body of an answer that was read to its end.
+/// Rebuilds a response body from its buffered message and trailers.
 fn whole(message: Bytes, trailers: Option<HeaderMap>) -> Body {
     let frames = std::iter::once(Frame::data(message)).chain(trailers.map(Frame::trailers));
     Body::new(StreamBody::new(futures::stream::iter(frames.map(Ok::<_, Infallible>))))
 }
 
 impl Gateway {
-    /// The gateway for a call, as it came in. Where nobody is asked who calls, nothing is recorded.
+    /// Returns a gateway that carries the call's audit context. Nothing is audited if authentication is disabled.
     pub fn for_call(&self, path: &str, headers: &HeaderMap, from: Option<SocketAddr>) -> Self {
         if !self.config().authentication {
             return self.clone();
@@ -107,7 +105,7 @@ impl Gateway {
         self.with_incoming(Some(Incoming::new(path, headers, from, rand::random())))
     }
 
-    /// Has a service answer a call that was let in: one that acts for its caller alone.
+    /// Passes an admitted call to a service built for its caller, and audits the call if it is a change.
     pub(crate) fn answer_call<S>(self, request: Request<Body>, service: impl Fn(Self) -> S) -> Answer
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer>,
@@ -117,25 +115,25 @@ impl Gateway {
         let request_id = incoming.request_id();
         let change = incoming.call.filter(|call| call.is_change && self.keeps_audit());
         let answer: Answer = match change {
-            // What is refused then is the outcome of a change, and recorded as that.
+            // Drop the audit context, so that a rejection is recorded as the change's outcome and not as a denial.
             Some(call) => {
                 let mut service = service(self.with_incoming(None));
                 Box::pin(self.change(call, request, move |request| service.call(request)))
             }
-            // tonic's services are ready at any time.
+            // tonic services are always ready, so `poll_ready` is not needed.
             None => service(self).call(request),
         };
         Box::pin(async move { Ok(with_request_id(answer.await?, request_id)) })
     }
 
-    /// The answer to a call that was not let in.
+    /// Records that a call was not admitted, and builds its error response.
     pub(crate) fn refuse_call(&self, error: ApiError) -> Response<Body> {
         self.refused(&error);
         let request_id = self.incoming().and_then(|incoming| incoming.request_id());
         with_request_id(Status::from(error).into_http(), request_id)
     }
 
-    /// Makes a change, if it may be made and can be recorded.
+    /// Applies a change if the caller is authorized and the audit record can be stored.
     async fn change(
         self,
         call: &'static Call,
@@ -157,12 +155,12 @@ impl Gateway {
         let RequestSummary { target, details, .. } = summary;
         let event = AuditEvent { on: Some(target), details, ..self.audit_event(AuditStage::Requested) };
         let request = Request::from_parts(parts, Body::new(Full::new(body)));
-        // Not before it is recorded.
+        // This future is not polled until the audit record is stored.
         let answer = async move {
             let Ok(answer) = make(request).await;
             Ended::of_answer(call, answer).await
         };
-        // The caller may leave: what was begun goes on, and is recorded to its end.
+        // Spawned so that the change completes and its outcome is recorded even if the caller disconnects.
         let made =
             tokio::spawn(async move { self.recorded(event, answer, |(ended, _)| ended.clone()).await });
         let made = made.await.unwrap_or_else(|error| {
@@ -171,7 +169,7 @@ impl Gateway {
         Ok(made.map_or_else(|error| Status::from(error).into_http(), |(_, answer)| answer))
     }
 
-    /// Looks whether the caller may do what it asks for. Whoever may not leaves no record of a change, but of a refusal.
+    /// Decodes and authorizes a change. A denied request is recorded as a denial, not as a change.
     fn let_in(
         &self,
         call: &Call,
@@ -180,7 +178,7 @@ impl Gateway {
         new_key: NewKey,
     ) -> Result<RequestSummary, ApiError> {
         let state = self.catalog().state();
-        // The call may be for a node of another region, by way of this one.
+        // The call may be addressed to a node in another region, with this node as a proxy.
         let named = headers.get(NODE_KEY).and_then(|id| id.to_str().ok()?.parse().ok()).map(NodeId);
         let region = named.and_then(|node| state.region(state.node(node)?.region)).map(|row| &row.name);
         let region = region.unwrap_or(&self.me().region).as_str();
@@ -193,7 +191,7 @@ impl Gateway {
                     summary.target.insert_str(0, principal.tenant_name.as_str());
                 }
             }
-            // The request may name no tenant, and the record does.
+            // The request may omit the tenant, but the audit record always names it.
             RequestResource::Stream(stream) => {
                 let (principal, name) = self.named(stream.as_ref())?;
                 summary.target = format!("{}/{name}", principal.tenant_name);
@@ -211,10 +209,10 @@ impl Gateway {
         Ok(summary)
     }
 
-    /// Records a change, makes it, and records what it came to.
+    /// Writes the audit record, runs `change`, then records its outcome.
     ///
     /// # Errors
-    /// AUDIT_UNAVAILABLE: it cannot be recorded, and was not made.
+    /// AUDIT_UNAVAILABLE if the record cannot be stored. The change is not applied in that case.
     pub async fn recorded<T>(
         &self,
         event: AuditEvent,
@@ -233,7 +231,7 @@ impl Gateway {
         Ok(made)
     }
 
-    /// Notes that another node has refused a call that this one passed on.
+    /// Records a denial by the node to which this node forwarded the call.
     pub fn note_refused_there(&self, answer: &Response<Body>) {
         if self.incoming().is_some()
             && let Some(error) =
@@ -272,7 +270,7 @@ mod tests {
         let unknown = Status::unimplemented("no");
         assert_eq!(of(drain, unknown.clone().into_http()).await, ("Unimplemented".into(), "no".into()));
         assert_eq!(of(drain, Response::new(Body::empty())).await, ("OK".into(), String::new()));
-        // It may come behind the message, too.
+        // The status may also arrive in the trailers.
         let late = whole(Bytes::new(), Some(unknown.into_http::<()>().into_parts().0.headers));
         assert_eq!(of(drain, Response::new(late)).await.0, "Unimplemented");
     }

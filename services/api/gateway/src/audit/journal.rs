@@ -1,5 +1,6 @@
-//! Where records are written: in this region's lane of the audit stream. Where the region cannot write it, the catalog keeps them until
-//! some region does.
+//! Writes audit records to this region's lane of the audit stream.
+//!
+//! If the lane is not writable, the catalog buffers the records until some region can publish them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,31 +20,31 @@ use crate::gateway::Gateway;
 use crate::gateway::caller::Caller;
 use crate::own_events::publish_own;
 
-/// How long a region may take to store a record that a change waits for: about an election.
+/// Timeout for storing a record that a change waits for. Roughly the duration of an election.
 const STORED_WITHIN: Duration = Duration::from_secs(3);
-/// The same where nobody waits. What is given up may be stored all the same, and is there twice then.
+/// Timeout for writes that no caller waits for. A write that times out may still succeed, which duplicates the record.
 const STORED_AT_LAST: Duration = Duration::from_secs(3600);
-/// How long a caller waits until it is recorded what its change came to.
+/// Maximum time that a response is delayed while its outcome is recorded.
 const ANSWER_AFTER: Duration = Duration::from_secs(1);
-/// How often it is looked for what is to be written.
+/// Interval between checks for pending records.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How often something is tried again that does not work yet.
 const AGAIN: Duration = Duration::from_secs(5);
-/// How long each region gets to publish what waits in the catalog, before the next one does.
+/// Time that each region gets to publish the records buffered in the catalog before the next region tries.
 const TURN: Duration = Duration::from_secs(5);
-/// The most of these in a batch.
+/// Maximum number of catalog-buffered records published in one batch.
 const AT_ONCE: usize = 100;
 
-/// A record as it is stored. Callers write keys where their ids belong, and more people read this than may have them.
+/// Serialises a record with secrets redacted. Callers sometimes send a key in place of its id, and audit readers must
+/// not see it.
 fn json(event: &AuditEvent) -> Result<Bytes, ApiError> {
     let json = serde_json::to_string(event);
     let json = json.map_err(|error| ApiError::new(Reason::Internal, error.to_string()))?;
     Ok(without_secrets(&json).into())
 }
 
-/// A record as an event of the stream: the key is its principal.
+/// Wraps a record in a stream event keyed by its principal.
 fn event_of(json: Bytes) -> Event {
-    // Another build's record may have more than this one knows.
+    // A record from another release may have unknown fields, so the original bytes are published.
     let known: AuditEvent = serde_json::from_slice(&json).unwrap_or_default();
     Event {
         key: known.principal.map(Bytes::from),
@@ -54,12 +55,12 @@ fn event_of(json: Bytes) -> Event {
 }
 
 impl Gateway {
-    /// Whether changes and refusals are recorded: where callers say who they are, and all nodes know the stream.
+    /// Whether changes and denials are audited. Requires authentication, and that all nodes support the audit stream.
     pub fn keeps_audit(&self) -> bool {
         self.config().authentication && self.catalog().state().has_level(FeatureLevel::Audit)
     }
 
-    /// A record of the present call; without one, of what this node does by itself.
+    /// Creates an audit event for the current call, or for this node's own action if there is no call.
     pub fn audit_event(&self, stage: AuditStage) -> AuditEvent {
         let me = self.me();
         let (time_ms, region) = (self.clock().now().0, me.region.to_string());
@@ -84,7 +85,7 @@ impl Gateway {
         }
     }
 
-    /// Notes a refusal for the audit stream, if the caller may not, or what it wants cannot be recorded.
+    /// Queues an audit event if `error` is an authentication, authorization or audit failure.
     pub(crate) fn note_refusal(&self, error: &ApiError) {
         use Reason::{AuditUnavailable, PermissionDenied, Unauthenticated};
         let is_recorded = matches!(error.reason, AuditUnavailable | PermissionDenied | Unauthenticated);
@@ -94,23 +95,23 @@ impl Gateway {
         self.queue_refusal(self.audit_event(AuditStage::Refused), error);
     }
 
-    /// Records that the admin listener refused a request for a path such as `/metrics`.
+    /// Records that the admin listener denied a request for a path such as `/metrics`.
     pub fn note_admin_refusal(&self, path: &str, from: std::net::SocketAddr, error: &ApiError) {
         let event = self.for_call(path, &http::HeaderMap::new(), Some(from)).audit_event(AuditStage::Refused);
         self.queue_refusal(AuditEvent { call: Some(path.to_owned()), ..event }, error);
     }
 
     fn queue_refusal(&self, event: AuditEvent, error: &ApiError) {
-        // Who is not let in at all is known by the refusal alone.
+        // If the call was never admitted, only the error names the principal.
         let principal = event.principal.clone().or_else(|| error.metadata.get("principal").cloned());
         let event = AuditEvent { principal, on: error.metadata.get("resource").cloned(), ..event };
         self.refusals().lock().note(Ended::with(error).put_into(event));
     }
 
-    /// Stores a record: once this returns, it cannot be lost.
+    /// Stores an audit record durably.
     ///
     /// # Errors
-    /// AUDIT_UNAVAILABLE: neither the region nor the catalog can.
+    /// AUDIT_UNAVAILABLE if neither the region nor the catalog can store it.
     pub(crate) async fn write_audit(&self, event: &AuditEvent) -> Result<(), ApiError> {
         self.write_within(event, STORED_WITHIN).await
     }
@@ -135,7 +136,7 @@ impl Gateway {
         Err(ApiError::new(Reason::AuditUnavailable, message).retry_after(Duration::from_secs(1)))
     }
 
-    /// Stores what a change came to, however long it takes. Its caller waits for a moment only.
+    /// Stores the outcome of a change, retrying in the background. Waits for at most `OUTCOME_WAIT_TIMEOUT`.
     pub(crate) async fn write_outcome(&self, event: AuditEvent) {
         let gateway = self.clone();
         let written = tokio::spawn(async move {
@@ -152,7 +153,8 @@ impl Gateway {
         let _ = tokio::time::timeout(ANSWER_AFTER, written).await;
     }
 
-    /// Publishes records to this region's lane. Boxed: few calls are changes, and what they need is not to make every call larger.
+    /// Publishes records to this region's lane. The future is boxed so that it does not enlarge every call, as few
+    /// calls are changes.
     fn publish_audit(&self, records: Vec<Bytes>, within: Duration) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             let row = self.open_audit().await?;
@@ -160,7 +162,7 @@ impl Gateway {
         })
     }
 
-    /// The audit stream, which is made where it is not there.
+    /// Returns the audit stream, creating it if necessary.
     async fn open_audit(&self) -> Result<Arc<StreamRow>, ApiError> {
         if let Some(row) = self.catalog().state().audit_stream() {
             return Ok(row.clone());
@@ -174,7 +176,8 @@ impl Gateway {
         }
     }
 
-    /// Keeps the audit stream for as long as the node runs: makes it, and writes refusals and what waits in the catalog.
+    /// Runs the audit background tasks: creates the stream, then writes denials and the records buffered in the
+    /// catalog.
     pub async fn keep_audit(self) {
         tokio::join!(self.keep_audit_open(), self.keep_writing_refusals(), self.keep_publishing_waiting());
     }
@@ -203,7 +206,7 @@ impl Gateway {
         }
     }
 
-    /// Writes the refusals that are still counted: to be called when no more come.
+    /// Writes the remaining aggregated denials. Call this at shutdown, once no more can arrive.
     pub async fn finish_audit(&self) {
         if self.keeps_audit() {
             let last = self.refusals().lock().take_last(self.clock().now());
@@ -227,7 +230,8 @@ impl Gateway {
         }
     }
 
-    /// Publishes what the catalog keeps. One node of a region does, and one region after the other tries.
+    /// Publishes the records buffered in the catalog. One node per region does this, and regions start one after
+    /// another.
     async fn keep_publishing_waiting(&self) {
         let mut since = None;
         loop {
@@ -258,7 +262,7 @@ impl Gateway {
         let waiting = state.audit_waiting().take(AT_ONCE).map(|(number, json)| (number, json.clone()));
         let (numbers, records): (Vec<u64>, Vec<Bytes>) = waiting.unzip();
         self.publish_audit(records, STORED_AT_LAST).await?;
-        // Where this fails they are published again: whoever reads them knows them by id and stage.
+        // If this fails, the records are published again. Readers deduplicate them by id and stage.
         self.propose_change(Change::Audit(AuditChange::Published(numbers))).await.map(drop)
     }
 }

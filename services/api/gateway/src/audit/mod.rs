@@ -1,7 +1,6 @@
-//! The audit stream: who changed what, and who was refused.
+//! Writes the audit stream, which records changes and denied requests.
 //!
-//! Flows in: calls that the door has let in, and refusals. Flows out: their records, then the change itself, then what it came to. Must
-//! never let a change be made whose record is not stored.
+//! A change is applied only after its audit record is stored. A second record then gives its outcome.
 
 pub mod changes;
 pub mod journal;

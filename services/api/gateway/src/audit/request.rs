@@ -245,7 +245,7 @@ mod tests {
 
     use super::*;
 
-    /// A cluster of the region `us`, with `changes` made.
+    /// Builds a catalog with the single region `us` and applies `changes`.
     fn catalog(changes: impl IntoIterator<Item = Change>) -> Catalog {
         let region = RegionId(1);
         let node = NodeRow {
@@ -441,11 +441,11 @@ mod tests {
         assert!(asked.details["left_out_bytes"].as_u64().unwrap() > 40_000);
     }
 
-    /// Whoever adds a call that makes or drops a thing says how its answer tells that there was nothing to do.
+    /// Every new method that creates or deletes an object must be handled in `was_noop`.
     #[test]
     fn what_makes_and_drops_things_tells_whether_it_did() {
-        /// A key is always a new one, and a stream or group that is not there is an error. The answer for a group says if it was there, that
-        /// for a queue does not tell.
+        /// Methods for which an empty response is not a no-op. A key is always new, deleting a missing stream or group
+        /// is an error, `CreateGroup` reports `existed`, and no-ops of `PutQueue` are not detected.
         const ALWAYS_DO: [&str; 5] =
             ["CreateApiKey", "DeleteStream", "CreateGroup", "DeleteGroup", "PutQueue"];
         for call in CALLS.iter().filter(|call| call.is_change) {

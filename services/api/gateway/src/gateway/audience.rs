@@ -1,4 +1,4 @@
-//! The readers of a stream on this node: how many they are, and answers that one of them has encoded for all.
+//! Counts the readers of each stream on this node, and caches encoded responses so that they can share them.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -10,28 +10,28 @@ use parking_lot::{Mutex, RwLock};
 
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 
-/// Memory for answers that are kept for other readers, over all streams.
+/// Total memory for cached responses, across all streams.
 pub const SHARED_ANSWER_BYTES: u64 = 16 << 20;
-/// The answers for one batch that are kept. To encode larger ones costs hardly more than to copy them.
+/// Maximum cached size of one batch's responses. Encoding larger ones costs little more than copying them.
 const SHARED_AT_MOST: usize = 16 * 1024;
 
-/// Fewer readers encode for themselves: for them keeping costs more than it saves.
+/// With fewer readers, caching costs more than it saves, so each reader encodes its own responses.
 const SHARED_BY: usize = 8;
-/// What is kept of a lane: 5,000 events a second of 1 KiB in 4 partitions take 90 ms to fill it.
+/// Cache size per lane. At 5,000 events of 1 KiB per second over 4 partitions, it fills in 90 ms.
 const KEPT_BYTES: usize = 128 * 1024;
 const KEPT_BATCHES: usize = 1024;
 const KEPT_MEMORY: u64 = (KEPT_BYTES + KEPT_BATCHES * size_of::<Batch>()) as u64;
 
-/// How readers get their answers. Those of one form get the same.
+/// The encoding of responses. Readers that use the same form receive identical bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Form {
     /// Batches as they are stored.
     Batches,
-    /// Single events, and all of them.
+    /// Individual events, unfiltered.
     Events,
 }
 
-/// The audiences of all streams.
+/// The shared reader state of all streams.
 #[derive(Debug)]
 pub(crate) struct Audiences {
     streams: Mutex<BTreeMap<StreamId, Weak<Audience>>>,
@@ -45,7 +45,7 @@ impl Default for Audiences {
 }
 
 impl Audiences {
-    /// One more reader of a stream, for as long as it holds this.
+    /// Registers a reader of `stream` for as long as the returned handle is held.
     pub fn join(&self, stream: StreamId) -> Arc<Audience> {
         let mut streams = self.streams.lock();
         if let Some(audience) = streams.get(&stream).and_then(Weak::upgrade) {
@@ -58,18 +58,18 @@ impl Audiences {
     }
 }
 
-/// See the module.
+/// The response caches shared by the readers of one stream. The reference count is the number of readers.
 #[derive(Debug)]
 pub(crate) struct Audience {
     kept: RwLock<BTreeMap<(Lane, Form), Kept>>,
     room: Arc<ByteBudget>,
 }
 
-/// The newest answers of a lane, one behind the other.
+/// A ring buffer of a lane's most recent encoded responses.
 #[derive(Debug)]
 struct Kept {
     answers: VecDeque<u8>,
-    /// For which batches, in the order of their offsets.
+    /// The batches in `responses`, in offset order.
     batches: VecDeque<Batch>,
     _room: BytePermit,
 }
@@ -78,35 +78,34 @@ struct Kept {
 struct Batch {
     first: Offset,
     next: Offset,
-    /// What its answers cost a reader.
+    /// Flow-control credit that the batch's responses consume.
     credit: u64,
-    /// Where they begin, among all that were ever kept of the lane.
+    /// Byte position of the batch's responses, counted from the first byte ever cached for the lane.
     at: u64,
     bytes: usize,
 }
 
-/// What a reader got.
+/// The result of copying from the cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Copied {
-    /// Answers for so many batches.
+    /// Number of batches whose responses were copied.
     pub batches: usize,
-    /// What they cost.
+    /// Flow-control credit that the copied responses consume.
     pub credit: u64,
 }
 
 impl Audience {
-    /// How many readers there are.
     pub fn readers(self: &Arc<Self>) -> usize {
         Arc::strong_count(self)
     }
 
-    /// Whether they are enough to encode for each other.
+    /// Whether the stream has enough readers to make caching worthwhile.
     pub fn shares(self: &Arc<Self>) -> bool {
         self.readers() >= SHARED_BY
     }
 
-    /// Appends the answers for the first of these batches, as far as they are kept and have no more than `most` bytes. A batch is named by its
-    /// first offset and the one after its last.
+    /// Appends the cached responses for the longest prefix of `batches` that fits in `max_bytes`. Each batch is
+    /// identified by its first offset and the offset after its last.
     pub fn copy(
         &self,
         of: (Lane, Form),
@@ -117,7 +116,7 @@ impl Audience {
         self.kept.read().get(&of).map_or_else(Copied::default, |kept| kept.copy(batches, most, into))
     }
 
-    /// Keeps the answers for a batch, and what they cost, unless they are long or there is no room: then others encode for themselves.
+    /// Caches a batch's responses and their credit. Does nothing if they are too large or the budget is exhausted.
     pub fn keep(&self, of: (Lane, Form), batch: (Offset, Offset), answers: &[u8], credit: u64) {
         if answers.len() > SHARED_AT_MOST {
             return;
@@ -135,7 +134,7 @@ impl Audience {
 }
 
 impl Kept {
-    /// It takes all of its memory now, and never more.
+    /// Allocates the full capacity up front. The cache never grows.
     fn new(room: BytePermit) -> Self {
         let answers = VecDeque::with_capacity(KEPT_BYTES);
         Self { answers, batches: VecDeque::with_capacity(KEPT_BATCHES), _room: room }
@@ -143,7 +142,7 @@ impl Kept {
 
     fn add(&mut self, (first, next): (Offset, Offset), answers: &[u8], credit: u64) {
         let last = self.batches.back();
-        // Another reader was faster, or this one is behind the others.
+        // Another reader already cached this batch, or this reader is lagging.
         if last.is_some_and(|last| first < last.next) {
             return;
         }
@@ -182,7 +181,7 @@ impl Kept {
     }
 }
 
-/// Appends a part of what is kept, which may lie in two pieces.
+/// Appends a range of the ring buffer, which may wrap around.
 fn append(kept: &VecDeque<u8>, part: Range<usize>, into: &mut Vec<u8>) {
     let (front, back) = kept.as_slices();
     let middle = front.len();
@@ -204,7 +203,7 @@ mod tests {
         Lane { stream: STREAM, partition: Partition(partition), origin: Origin::first(RegionId(1)) }
     }
 
-    /// The answers for a batch that are kept.
+    /// Returns the cached responses for one batch, if any.
     fn kept(audience: &Audience, of: (Lane, Form), batch: (u64, u64)) -> Option<Vec<u8>> {
         let mut answers = Vec::new();
         let batch = (Offset(batch.0), Offset(batch.1));
@@ -284,7 +283,7 @@ mod tests {
             let mut all: Vec<((Offset, Offset), Vec<u8>)> = Vec::new();
             for round in 0..400_u64 {
                 let next = all.last().map_or(Offset(0), |((_, next), _)| *next);
-                // Now and then one is missing.
+                // Occasionally leave a gap between batches.
                 let first = next.plus(rng.random_range(0..10) / 9);
                 let batch = (first, first.plus(rng.random_range(1..4)));
                 let answers = vec![round as u8; rng.random_range(1..4000)];

@@ -1,39 +1,41 @@
-//! The byte budgets of a node. Each kind of memory has its own, so that holders of one never wait for another.
+//! The memory budgets of a node. Each kind of memory has its own budget, so that users of one never wait for another.
 
 use std::sync::Arc;
 
 use meridian_transport::byte_budget::ByteBudget;
 
-/// Memory for the decoded events of large publishes, over all of them: several of the largest.
+/// Total memory for the decoded events of large publishes. Fits several of the maximum size.
 pub const DECODED_BYTES: u64 = 64 << 20;
 
-/// Memory for large cursors and for batches that wait for other lanes, over all subscriptions. Apart from delivery, as they stay.
+/// Total memory for large cursors and for batches that wait for other lanes. Separate from the delivery budget, because
+/// these are long-lived.
 pub const CURSOR_BYTES: u64 = 48 << 20;
 
-/// Memory for batches that are split for subscribers, besides the batches themselves: several of the largest.
+/// Memory for unpacking batches for subscribers, in addition to the batches themselves. Fits several of the maximum
+/// size.
 pub const OPENED_BYTES: u64 = 64 << 20;
 
-/// Memory for metering, but for the books: reports that wait for a second region, and frames that are written and read.
+/// Memory for metering, excluding the ledger: reports that wait for a second region, and frames being written or read.
 pub const USAGE_BYTES: u64 = 32 << 20;
 
-/// See the module.
+/// The memory budgets shared by all calls on a node.
 pub struct Budgets {
-    /// Messages of requests, until the shard is done with them.
+    /// Request messages, until the shard has processed them.
     pub requests: Arc<ByteBudget>,
     /// Decoded events of large publishes.
     pub decoded: Arc<ByteBudget>,
-    /// Batches on their way to subscribers.
+    /// Batches being sent to subscribers.
     pub delivery: Arc<ByteBudget>,
     /// Large cursors.
     pub cursors: Arc<ByteBudget>,
-    /// Batches that are split.
+    /// Batches being unpacked for subscribers.
     pub opened: Arc<ByteBudget>,
-    /// The keys of readers that want the latest event of each.
+    /// The keys of latest-by-key reads.
     pub keys: Arc<ByteBudget>,
 }
 
 impl Budgets {
-    /// Three of them are configured.
+    /// Creates the budgets. Three sizes are configurable, and the rest are constants.
     pub fn new(request_bytes: u64, delivery_bytes: u64, key_bytes: u64) -> Self {
         Self {
             requests: ByteBudget::new(request_bytes),

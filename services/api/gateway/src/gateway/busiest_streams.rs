@@ -1,8 +1,8 @@
-//! Which streams have series of their own in `/metrics`: the busiest. All others share one, or a cluster of 100,000 streams would cost
-//! Prometheus as many series.
+//! Selects the busiest streams, which get their own series in `/metrics`. All others share one series, to bound the
+//! cardinality in large clusters.
 //!
-//! In: what passed through each stream since the last time, and how long ago that was. Out: sums that only ever grow, as counters must:
-//! what passes through a stream is added to its own while it has one, and to the others' while it has none.
+//! Totals only grow, as counters must. A stream's traffic is added to its own total while it has a series, and to the
+//! shared total otherwise.
 
 use std::collections::HashMap;
 use std::ops::AddAssign;
@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use meridian_types::StreamId;
 
-/// So many have their own.
+/// Maximum number of streams with their own series.
 pub(crate) const BUSIEST: usize = 100;
-/// What passed so long ago counts half.
+/// Half-life of a stream's load.
 const HALF_LIFE: Duration = Duration::from_secs(600);
-/// A stream takes another's place once it is so many times as busy: two that are alike do not take turns.
+/// A stream replaces another only when it is this many times as busy, so that similar streams do not flap.
 const AHEAD: f64 = 2.0;
 
-/// What passed through a stream.
+/// Events and bytes published to and delivered from a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Passed {
     pub published_events: u64,
@@ -37,14 +37,14 @@ impl AddAssign for Passed {
 
 #[derive(Debug, Default)]
 struct Stream {
-    /// Bytes, those of long ago for less.
+    /// Bytes of traffic, with exponential decay.
     load: f64,
-    /// While it had a series.
+    /// Traffic counted while the stream had its own series.
     sum: Passed,
     is_shown: bool,
 }
 
-/// See the module.
+/// Tracks the load of streams and decides which ones are exported.
 #[derive(Debug, Default)]
 pub(crate) struct BusiestStreams {
     streams: HashMap<StreamId, Stream>,
@@ -52,7 +52,7 @@ pub(crate) struct BusiestStreams {
 }
 
 impl BusiestStreams {
-    /// Adds what has passed in this time. Gives the streams that have no series any more.
+    /// Adds the traffic of the last `elapsed` period. Returns the streams that lost their series.
     pub fn add(
         &mut self,
         passed: &[(StreamId, Passed)],
@@ -74,17 +74,17 @@ impl BusiestStreams {
         gone
     }
 
-    /// The streams that have their own series.
+    /// Returns the totals of the streams that have their own series.
     pub fn shown(&self) -> impl Iterator<Item = (StreamId, Passed)> {
         self.streams.iter().filter(|(_, stream)| stream.is_shown).map(|(id, stream)| (*id, stream.sum))
     }
 
-    /// All others together.
+    /// Returns the combined total of all other streams.
     pub fn others(&self) -> Passed {
         self.others
     }
 
-    /// Forgets streams that were deleted, and quiet ones that have no series.
+    /// Decays all loads, and removes deleted streams and idle ones without a series.
     fn fade(&mut self, within: Duration, is_there: &impl Fn(StreamId) -> bool) -> Vec<StreamId> {
         let left = 0.5_f64.powf(within.as_secs_f64() / HALF_LIFE.as_secs_f64());
         let mut gone = Vec::new();
@@ -170,7 +170,7 @@ mod tests {
         assert_eq!((sum_of(&busiest, 101), busiest.others().published_bytes), (None, 15_000));
         assert_eq!(busiest.add(&[passed(101, 15_000)], LATER, |_| true), [StreamId(1)]);
         assert_eq!((sum_of(&busiest, 101), busiest.others().published_bytes), (Some(15_000), 15_000));
-        // The one that left goes on where it was.
+        // A stream that regains its series continues from its previous total.
         busiest.add(&[passed(1, 100_000)], LATER, |_| true);
         assert_eq!(sum_of(&busiest, 1), Some(10_001 + 100_000));
         assert_eq!(busiest.others().published_bytes, 15_000);

@@ -1,4 +1,4 @@
-//! On whose behalf a gateway acts. The door says so for each call (`admission`).
+//! The identity on whose behalf a gateway acts. The `admission` module sets it for each call.
 
 use std::sync::Arc;
 
@@ -7,51 +7,51 @@ use parking_lot::Mutex;
 
 use meridian_transport::connections::Connection;
 
-/// On whose behalf a gateway acts.
+/// The identity behind the current call.
 #[derive(Clone, Debug, Default)]
 pub enum Caller {
-    /// Nobody's: the node's own work, which asks for no permission.
+    /// The node's own work, which needs no permissions.
     #[default]
     Nobody,
-    /// Somebody's whom this node does not ask for a name.
+    /// A client of a node that has authentication disabled.
     Anyone(Option<Connection>),
-    /// A principal's, for one call.
+    /// An authenticated principal, for one call.
     Known(Arc<Known>),
 }
 
-/// A principal, and its call.
+/// An authenticated principal and the authorization state of its call.
 #[derive(Debug)]
 pub struct Known {
     pub principal: PrincipalName,
     pub by: KnownBy,
-    /// None: another node passes the call on.
+    /// `None` if another node forwarded the call.
     pub connection: Option<Connection>,
     pub needs: Needs,
-    /// What the call was let do last, so that it ends when that is taken away.
+    /// The resource last authorized. It is rechecked so that the call ends when access is revoked.
     pub on: Mutex<Option<Resource>>,
 }
 
-/// How a principal showed who it is.
+/// The way in which a principal was authenticated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KnownBy {
     Key(KeyId),
-    /// That of its connection.
+    /// The client certificate of the connection.
     Certificate,
-    /// Another node has looked at it.
+    /// The forwarding node authenticated the caller.
     Node,
 }
 
-/// What somebody has shown to log in, at the console or where another protocol is spoken; in the extensions of the calls of their session.
+/// The credential used to log in at the console or over a non-gRPC protocol. Stored in the request extensions of the
+/// session's calls.
 #[derive(Clone, Debug)]
 pub enum LoggedIn {
-    /// An API key.
     Key(KeyId),
-    /// A certificate, which lasts as long as the connection, of whom it names.
+    /// The principal named by a client certificate. Valid for the lifetime of the connection.
     Certificate(PrincipalName),
 }
 
 impl Caller {
-    /// The connection that the call came on, where it came from a client.
+    /// Returns the client connection of the call, if it came directly from a client.
     pub fn connection(&self) -> Option<&Connection> {
         match self {
             Self::Nobody => None,
@@ -62,7 +62,7 @@ impl Caller {
 }
 
 impl Known {
-    /// The API key that was shown.
+    /// Returns the id of the API key, if the caller authenticated with one.
     pub fn key(&self) -> Option<KeyId> {
         match self.by {
             KnownBy::Key(id) => Some(id),

@@ -1,28 +1,31 @@
-//! Many readers of a stream take turns at the node's threads. Else all of them would stand in the threads' queues at once, and each step of a publish
-//! would wait behind them all. Must never have one reader wait for another that is slow.
+//! Limits how many deliveries are runnable at once when a stream has many readers.
+//!
+//! Otherwise all readers would fill the runtime's queues, and each step of a publish would wait behind them. A slow
+//! reader never blocks another.
 
 use std::pin::pin;
 use std::task::Poll;
 
 use tokio::sync::Semaphore;
 
-/// See the module.
+/// A semaphore that admits deliveries in arrival order.
 #[derive(Debug)]
 pub(crate) struct DeliveryTurns(Semaphore);
 
 impl Default for DeliveryTurns {
-    /// One for two cores: connections need as much to send what was read.
+    /// Allows one delivery per two cores, because connections need as much CPU to send the data.
     fn default() -> Self {
         Self(Semaphore::new(std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2))))
     }
 }
 
 impl DeliveryTurns {
-    /// Delivers once those that came before have had their turns. A turn ends where the delivery waits: for its reader, the disk or another node.
+    /// Runs `delivery` after the earlier ones. The permit is released as soon as the delivery waits for its reader, the
+    /// disk or another node.
     pub async fn take<T>(&self, delivery: impl Future<Output = T>) -> T {
         let mut delivery = pin!(delivery);
         let turn = self.0.acquire().await;
-        // The thread first does what else it has to, and looks at its sockets.
+        // Let the worker thread run its other tasks and poll its sockets first.
         tokio::task::yield_now().await;
         let begun = futures::poll!(&mut delivery);
         drop(turn);

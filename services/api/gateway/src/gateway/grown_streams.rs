@@ -1,6 +1,7 @@
-//! Streams that have just got more partitions. Keys move to other partitions, and nodes hear of it at different
-//! times: nothing is published to a key's new partition before all nodes of the region know, or one that does not
-//! could store a later event in the old one.
+//! Delays keyed publishes after a partition increase until all nodes of the region have seen it.
+//!
+//! An increase moves keys to other partitions, and nodes apply it at different times. Without the delay, an outdated
+//! node could store a later event in a key's old partition.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,22 +13,22 @@ use meridian_types::StreamId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A live node that does not follow the catalog delays publishers no longer than this.
+/// Maximum time for which a live node with a lagging catalog can delay publishers.
 const PATIENCE: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(20);
-/// A Publish that was begun before its stream grew may be tried again for so long. Nothing but its client's patience limits that; who
-/// waits longer has given up, or was down for a day.
+/// Period in which a `Publish` that began before a partition increase may still be retried. Only the client's timeout
+/// limits retries, so this assumes that a client gives up within a day.
 const RETRIED_WITHIN: Duration = Duration::from_secs(24 * 60 * 60);
-/// So many streams are remembered beside those that are waited for.
+/// Maximum number of cached streams, not counting those whose increase is still propagating.
 const KEPT: usize = 16 * 1024;
 
-/// Streams that grew, as far as they were published to by key since.
+/// The partition increases of streams that have since received a keyed publish.
 #[derive(Default)]
 pub(crate) struct GrownStreams(Mutex<HashMap<StreamId, Growth>>);
 
 struct Growth {
     partitions: u32,
-    /// The catalog's revision when this node first saw it.
+    /// The catalog revision at which this node first saw the increase.
     revision: u64,
     met: Instant,
     known_to_all: bool,
@@ -42,8 +43,8 @@ impl GrownStreams {
         }
     }
 
-    /// Whether all nodes know the stream's partitions. `revision` is this node's catalog; `have_applied` says whether
-    /// the others have reached a revision.
+    /// Whether all nodes know the stream's partition count. `revision` is this node's catalog revision, and
+    /// `have_applied` reports whether the other nodes have reached a revision.
     fn are_known(
         &self,
         row: &StreamRow,
@@ -69,8 +70,8 @@ impl GrownStreams {
         growth.known_to_all
     }
 
-    /// Whether what was begun before a stream grew may still be tried again: for a while from when this node met the growth, so after each
-    /// start anew.
+    /// Whether a publish from before the increase may still be retried. The window starts when this node first sees the
+    /// increase, so it restarts with the node.
     pub(crate) fn may_bring_retries(&self, row: &StreamRow, now: Instant) -> bool {
         let growths = self.0.lock();
         growths.get(&row.id).is_none_or(|growth| now < growth.met + RETRIED_WITHIN)
@@ -105,7 +106,7 @@ mod tests {
         assert!(known(&row(1, 4, &[]), 9, now, 0), "it never grew");
         let grown = row(1, 8, &[4]);
         assert!(!known(&grown, 10, now, 9));
-        // Later changes of the catalog do not matter.
+        // Later catalog changes do not matter.
         assert!(!known(&grown, 12, now, 9));
         assert!(known(&grown, 12, now, 10));
         assert!(known(&grown, 13, now, 0), "it stays so");
@@ -113,7 +114,7 @@ mod tests {
         assert!(!known(&again, 14, now, 13));
         assert!(!known(&again, 14, now + PATIENCE / 2, 13));
         assert!(known(&again, 14, now + PATIENCE, 13), "one node alone holds nobody up");
-        // An old copy of the row is no growth.
+        // An outdated row is not a new increase.
         assert!(known(&grown, 14, now, 13));
     }
 

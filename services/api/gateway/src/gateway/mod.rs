@@ -43,37 +43,37 @@ use self::used_keys::UsedKeys;
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_transport::metering::MeteringLayer;
 
-/// What tells this cluster from others at a glance.
+/// A name and colour that distinguish this cluster from others at a glance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Environment {
-    /// As in `production`.
+    /// For example `production`.
     pub name: String,
-    /// `#rrggbb`.
+    /// Formatted as `#rrggbb`.
     pub colour: String,
 }
 
-/// What is configured: bounds, above all.
+/// Limits and other settings of the gateway.
 #[derive(Clone, Debug)]
 pub struct GatewayConfig {
-    /// Bytes of requests that are taken in, until the shard is done with them.
+    /// Memory for accepted requests, held until the shard has processed them.
     pub request_bytes: u64,
-    /// Requests open at once, streams among them.
+    /// Maximum number of concurrent requests, including streaming calls.
     pub requests: usize,
-    /// Bytes of batches on their way to subscribers, until HTTP/2 has taken them.
+    /// Memory for batches being sent to subscribers, held until HTTP/2 has taken them.
     pub delivery_bytes: u64,
-    /// Subscriptions open at once.
+    /// Maximum number of concurrent subscriptions.
     pub subscribers: usize,
     /// Bytes read ahead for one subscription.
     pub subscriber_buffer_bytes: usize,
-    /// Memory for the keys of readers that want the latest event of each, over all of them.
+    /// Total memory for the keys of all latest-by-key reads.
     pub latest_by_key_bytes: u64,
-    /// After how long a reader that takes nothing of what it has credit for is cut off.
+    /// A subscriber that has credit but reads nothing for this long is disconnected.
     pub slow_reader: Duration,
-    /// Whether callers must say who they are.
+    /// Whether callers must authenticate.
     pub authentication: bool,
     /// Whether clients can authenticate with a certificate.
     pub client_certificates: bool,
-    /// None: the settings name none.
+    /// `None` if no environment is configured.
     pub environment: Option<Environment>,
 }
 
@@ -94,7 +94,8 @@ struct Inner {
     tally: Tally,
 }
 
-/// The gateway of a node, on whose behalf it acts, and for which call. Cheap to clone.
+/// A handle to the node's shared state, with the caller, audit context and deadline of the current call. Cheap to
+/// clone.
 #[derive(Clone)]
 pub struct Gateway {
     shared: ErasedArc<Inner>,
@@ -134,17 +135,17 @@ impl Gateway {
         Self { caller: Caller::Nobody, incoming: None, ..self.clone() }
     }
 
-    /// The same gateway for a caller.
+    /// Returns a handle that acts for `caller`.
     pub fn on_behalf_of(&self, caller: Caller) -> Self {
         Self { shared: self.shared.clone(), caller, incoming: self.incoming.clone(), deadline: self.deadline }
     }
 
-    /// The same gateway for a call of a client; none: what it refuses is not recorded as a refusal.
+    /// Returns a handle with the given audit context. With `None`, rejections are not audited as denials.
     pub fn with_incoming(&self, call: Option<Incoming>) -> Self {
         Self { incoming: call.map(Arc::new), ..self.clone() }
     }
 
-    /// The same gateway for a call whose optional waits must end by `deadline`, so that the client gets its answer in time.
+    /// Sets the deadline for the call's optional waits, so that the client gets its response in time.
     pub fn with_deadline(mut self, deadline: Option<Instant>) -> Self {
         self.deadline = deadline;
         self
@@ -155,77 +156,73 @@ impl Gateway {
         self.deadline
     }
 
-    /// The call of a client that it acts for, where calls are recorded.
+    /// Returns the audit context of the current call, if calls are audited.
     pub(crate) fn incoming(&self) -> Option<&Incoming> {
         self.incoming.as_deref()
     }
 
-    /// Refusals that are not in the audit stream yet.
+    /// Denials that are not in the audit stream yet.
     pub(crate) fn refusals(&self) -> &Mutex<Refusals> {
         &self.shared.refusals
     }
 
-    /// On whose behalf it acts.
     pub fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// API keys that were seen.
+    /// API key uses that are not recorded in the catalog yet.
     pub fn used_keys(&self) -> &UsedKeys {
         &self.shared.used_keys
     }
 
-    /// What meters the requests of all services.
+    /// The layer that meters the requests of all services.
     pub fn metering(&self) -> &MeteringLayer {
         &self.shared.metering
     }
 
-    /// The budget of request bytes.
+    /// The memory budget for request messages.
     pub fn request_budget(&self) -> &ByteBudget {
         &self.shared.budgets.requests
     }
 
-    /// The byte budgets.
     pub fn budgets(&self) -> &Budgets {
         &self.shared.budgets
     }
 
-    /// The ids of producers.
     pub fn producers(&self) -> &ProducerIds {
         &self.shared.producers
     }
 
-    /// The places for subscribers.
     pub(crate) fn subscribers(&self) -> &SubscriberPlaces {
         &self.shared.subscribers
     }
 
-    /// What the readers of each stream share.
+    /// The state shared by the readers of each stream.
     pub(crate) fn audiences(&self) -> &Audiences {
         &self.shared.audiences
     }
 
-    /// The turns of readers that are many.
+    /// Schedules deliveries for streams with many readers.
     pub(crate) fn delivery_turns(&self) -> &DeliveryTurns {
         &self.shared.delivery_turns
     }
 
-    /// The streams that grew.
+    /// The streams whose partition count was increased.
     pub(crate) fn grown_streams(&self) -> &GrownStreams {
         &self.shared.grown_streams
     }
 
-    /// What is left of each quota at this node.
+    /// The quotas as this node enforces them.
     pub fn quota_table(&self) -> &QuotaTable {
         &self.shared.quota_table
     }
 
-    /// What callers have used since it was last reported.
+    /// Usage counted since the last usage report.
     pub fn tally(&self) -> &Tally {
         &self.shared.tally
     }
 
-    /// What passes through each stream.
+    /// Per-stream throughput counters.
     pub fn stream_counts(&self) -> &StreamCounts {
         &self.shared.stream_counts
     }
@@ -234,7 +231,7 @@ impl Gateway {
         &self.shared.config
     }
 
-    /// The response of a unary call; errors are counted.
+    /// Converts the result of a unary call into a gRPC response, and records errors.
     pub fn answer<T>(&self, answer: Result<T, ApiError>) -> Result<Response<T>, Status> {
         answer.map(Response::new).map_err(|error| {
             self.refused(&error);
@@ -242,7 +239,7 @@ impl Gateway {
         })
     }
 
-    /// Counts a refusal, and notes it for the audit stream.
+    /// Counts a rejected request in the metrics, and queues it for the audit stream if it is a denial.
     pub fn refused(&self, error: &ApiError) {
         self.metrics().count_refusal(error);
         self.note_refusal(error);

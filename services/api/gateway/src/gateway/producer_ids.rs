@@ -9,7 +9,7 @@ const COUNTER_BITS: u32 = 24;
 const BOOT_BITS: u32 = 24;
 const NODE_BITS: u32 = 15;
 
-/// 15 bits of node, 24 of its boot counter, 24 of a counter.
+/// Allocates producer ids from 15 bits of node id, 24 bits of boot counter and a 24-bit sequence.
 pub struct ProducerIds {
     node: NodeId,
     boot: Boot,
@@ -17,15 +17,15 @@ pub struct ProducerIds {
 }
 
 impl ProducerIds {
-    /// For one start of a node.
+    /// Creates the allocator for one boot of a node.
     pub fn new(node: NodeId, boot: Boot) -> Self {
         Self { node, boot, given: AtomicU64::new(0) }
     }
 
-    /// The next unused id.
+    /// Returns the next unused id.
     ///
     /// # Errors
-    /// The counter of this start is used up.
+    /// OVERLOADED if the ids of this boot are exhausted.
     pub fn next(&self) -> Result<ProducerId, ApiError> {
         let count = self.given.fetch_add(1, Ordering::Relaxed);
         let (node, boot) = (u64::from(self.node.0), self.boot.0);

@@ -20,13 +20,14 @@ use self::account::{Account, Payer};
 use self::allowance::Allowance;
 use meridian_transport::byte_budget::ByteBudget;
 
-/// Memory for the first batches of streams that wait for their quotas, over all of them: whose a stream is shows only in its first batch.
+/// Total memory for the first batches of throttled publish streams. A stream's tenant is known only after its first
+/// batch is read.
 pub const HELD_BACK_BYTES: u64 = 16 << 20;
 
-/// What a node has told, by subject.
+/// The quota demand that one node reported, by subject.
 pub(crate) type Demands = HashMap<String, Vec<v1::QuotaDemand>>;
 
-/// Everybody who has a quota.
+/// The accounts of all tenants and principals that have a quota.
 #[derive(Default)]
 pub struct Accounts {
     pub tenants: BTreeMap<TenantId, Arc<Account>>,
@@ -34,21 +35,20 @@ pub struct Accounts {
 }
 
 impl Accounts {
-    /// All their limits.
+    /// Iterates over the limits of all accounts.
     pub fn allowances(&self) -> impl Iterator<Item = &Arc<Allowance>> {
         self.tenants.values().chain(self.principals.values()).flat_map(|account| account.allowances())
     }
 
-    /// Whether nobody has one.
     pub fn is_empty(&self) -> bool {
         self.tenants.is_empty() && self.principals.is_empty()
     }
 }
 
-/// See the module.
+/// The quota accounts on this node, and the demand reported by its peers.
 pub struct QuotaTable {
     accounts: ArcSwap<Accounts>,
-    /// Rates count their time from here.
+    /// Time origin of the rate limiters.
     began: Instant,
     heard: Mutex<BTreeMap<NodeId, (Instant, Arc<Demands>)>>,
     held_back: Arc<ByteBudget>,
@@ -62,12 +62,12 @@ impl Default for QuotaTable {
 }
 
 impl QuotaTable {
-    /// Whether nobody has a quota.
+    /// Whether no quotas are configured.
     pub fn is_empty(&self) -> bool {
         self.accounts.load().is_empty()
     }
 
-    /// The quotas that hold for what a principal does in a tenant.
+    /// Returns the quotas that apply to a principal acting in a tenant.
     pub fn payer(&self, tenant: Option<TenantId>, principal: Option<&PrincipalName>) -> Payer {
         let accounts = self.accounts.load();
         let of_tenant = tenant.and_then(|tenant| accounts.tenants.get(&tenant));
@@ -75,27 +75,27 @@ impl QuotaTable {
         Payer::new([of_tenant.cloned(), of_principal.cloned()], self.began)
     }
 
-    /// All of them.
+    /// Returns a snapshot of all accounts.
     pub fn accounts(&self) -> Arc<Accounts> {
         self.accounts.load_full()
     }
 
-    /// These hold from now on.
+    /// Atomically replaces all accounts.
     pub fn replace(&self, accounts: Arc<Accounts>) {
         self.accounts.store(accounts);
     }
 
-    /// The time, as rates count it.
+    /// Returns the current time on the rate limiters' clock.
     pub fn now(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// The budget of [`HELD_BACK_BYTES`].
+    /// The budget of [`THROTTLED_BATCH_BYTES`].
     pub fn held_back(&self) -> &ByteBudget {
         &self.held_back
     }
 
-    /// Another node of the region has told what it uses.
+    /// Stores the demand reported by another node of the region.
     pub fn hear(&self, node: NodeId, told: Vec<v1::QuotaDemand>) {
         let mut demands = Demands::new();
         for mut demand in told {
@@ -104,7 +104,7 @@ impl QuotaTable {
         self.heard.lock().insert(node, (Instant::now(), Arc::new(demands)));
     }
 
-    /// What other nodes have told lately, by rising id.
+    /// Returns the recent demand reports of other nodes, in node id order.
     pub fn heard(&self) -> Vec<(NodeId, Arc<Demands>)> {
         let mut heard = self.heard.lock();
         heard.retain(|_, (at, _)| at.elapsed() < TOLD_FOR);

@@ -1,21 +1,23 @@
-//! Refusals on their way to the audit stream. Whoever is refused in a loop fills neither the memory nor the disk: refusals of a kind
-//! are counted, and what is written is bounded by time. Pure.
+//! Aggregates and rate-limits denied requests for the audit stream.
+//!
+//! Similar denials are counted together and writes are limited over time, so a client that retries in a loop fills
+//! neither memory nor disk.
 
 use std::collections::BTreeMap;
 
 use meridian_access::AuditEvent;
 use meridian_types::Timestamp;
 
-/// So many events at once,
+/// Maximum number of audit events written in a burst.
 const AT_ONCE: u64 = 100;
-/// and one more in so many milliseconds: 10 MB a day at most.
+/// One more event is allowed per interval, which amounts to at most 10 MB a day.
 const ONE_IN_MS: u64 = 6_000;
-/// After an event of a kind the next ones are counted for so long.
+/// After an event is written, further denials with the same key are only counted for this long.
 const COUNT_FOR_MS: u64 = 60_000;
-/// So many kinds are told apart. What comes beyond is counted together.
+/// Maximum number of distinct keys. Denials beyond that share one catch-all entry.
 const KINDS: usize = 500;
 
-/// What makes refusals alike.
+/// The fields by which denials are grouped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Kind {
     principal: Option<String>,
@@ -34,13 +36,13 @@ impl Kind {
     }
 }
 
-/// The last refusal of a kind.
+/// The latest denial with a given key, and the number of occurrences.
 #[derive(Debug)]
 struct Seen {
     event: AuditEvent,
-    /// Since the last event that was written.
+    /// Denials since the last written event.
     count: u64,
-    /// When that was.
+    /// When the last event for this key was written.
     written: Option<Timestamp>,
 }
 
@@ -49,24 +51,24 @@ impl Seen {
         self.count > 0 && self.rests(now)
     }
 
-    /// Whether nothing of the kind was written for a while.
+    /// Whether no event for this key was written within the aggregation window.
     fn rests(&self, now: Timestamp) -> bool {
-        // A clock may be set back.
+        // The clock may have been set back.
         self.written.is_none_or(|written| now < written || now.0 >= written.0.saturating_add(COUNT_FOR_MS))
     }
 }
 
-/// See the module.
+/// Denials that are waiting to be written to the audit stream.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
     kinds: BTreeMap<Kind, Seen>,
-    /// How many events were written of those that time allows, and since when it counts.
+    /// Tokens of the burst allowance that are used up, as of `refilled_at`.
     spent: u64,
     since: Timestamp,
 }
 
 impl Refusals {
-    /// Notes a refusal, or several.
+    /// Records an event, which may stand for several denials.
     pub fn note(&mut self, mut event: AuditEvent) {
         let mut kind = Kind::of(&event);
         if self.kinds.len() >= KINDS && !self.kinds.contains_key(&kind) {
@@ -79,14 +81,14 @@ impl Refusals {
         self.kinds.insert(kind, Seen { event, count, written });
     }
 
-    /// What is to be written now. Those that could not be are noted again.
+    /// Takes the events that are due. The caller must record them again if the write fails.
     pub fn take(&mut self, now: Timestamp) -> Vec<AuditEvent> {
         self.since = self.since.min(now);
         let passed = (now.0 - self.since.0) / ONE_IN_MS;
         self.spent = self.spent.saturating_sub(passed);
         self.since = if self.spent == 0 { now } else { Timestamp(self.since.0 + passed * ONE_IN_MS) };
         let mut due: Vec<&mut Seen> = self.kinds.values_mut().filter(|seen| seen.is_due(now)).collect();
-        // Who waits longest comes first, and news before counts.
+        // New keys come first, then those that have waited longest.
         due.sort_by_key(|seen| seen.written);
         let room = usize::try_from(AT_ONCE - self.spent).unwrap_or(0);
         let events = due.into_iter().take(room).map(|seen| {
@@ -99,7 +101,7 @@ impl Refusals {
         events
     }
 
-    /// The same for a node that stops: counts wait no longer.
+    /// Like [`Self::take_due`], but ignores the aggregation window. Used at shutdown.
     pub fn take_last(&mut self, now: Timestamp) -> Vec<AuditEvent> {
         self.take(Timestamp(now.0.saturating_add(COUNT_FOR_MS)))
     }
@@ -146,7 +148,7 @@ mod tests {
         let (mut noted, mut written, mut counted) = (0, 0, 0);
         let hours = 2;
         for second in 0..hours * 3600 {
-            // Each looks like another.
+            // Every denial has a different key.
             for who in 0..50 {
                 refusals.note(refusal(second * 50 + who, 1));
                 noted += 1;
@@ -158,7 +160,7 @@ mod tests {
         }
         let allowed = AT_ONCE + hours as u64 * 3_600_000 / ONE_IN_MS;
         assert!((allowed / 2..=allowed).contains(&written), "{written} of {allowed}");
-        // The rest waits for its turn.
+        // The remaining denials are still pending.
         let waiting: u64 = refusals.kinds.values().map(|seen| seen.count).sum();
         assert_eq!(counted + waiting, noted);
     }

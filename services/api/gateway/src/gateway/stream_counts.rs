@@ -1,5 +1,5 @@
-//! What passes through each stream, for `/metrics`. A batch adds to two numbers on its way, without a lock; memory is taken once for
-//! 256 streams.
+//! Per-stream throughput counters for `/metrics`. Each batch updates two atomics without a lock, and counters are
+//! allocated in chunks of 256 streams.
 
 use std::collections::HashMap;
 use std::sync::OnceLock;
@@ -16,12 +16,13 @@ use super::busiest_streams::{BusiestStreams, Passed};
 use meridian_transport::metrics::{Metrics, SetCounter as _, StreamLabel};
 
 const GROUP: usize = 256;
-/// The catalog numbers a cluster's streams one after the other, from some number on. Those after the first million are counted together.
+/// The catalog assigns consecutive stream ids from an arbitrary start. Streams beyond the first million share one
+/// counter.
 const GROUPS: usize = 4096;
-/// No stream can have this name.
+/// Label of the series shared by all other streams. It is not a valid stream name.
 const OTHERS: &str = "(others)";
 
-/// Of a stream, since they were last read.
+/// A stream's traffic since the last export.
 #[derive(Debug, Default)]
 pub struct Counts {
     published_events: AtomicU64,
@@ -31,20 +32,20 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// A batch was acknowledged.
+    /// Counts an acknowledged batch.
     pub fn published(&self, events: u64, bytes: u64) {
         self.published_events.fetch_add(events, Ordering::Relaxed);
         self.published_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// A batch was sent to a subscriber.
+    /// Counts a batch sent to a subscriber.
     pub fn delivered(&self, events: u64, bytes: u64) {
         self.delivered_events.fetch_add(events, Ordering::Relaxed);
         self.delivered_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     fn take(&self) -> Passed {
-        // Most streams are quiet: their memory is only read.
+        // Most streams are idle, so load first to avoid writing to their memory.
         let take = |count: &AtomicU64| match count.load(Ordering::Relaxed) {
             0 => 0,
             _ => count.swap(0, Ordering::Relaxed),
@@ -58,21 +59,20 @@ impl Counts {
     }
 }
 
-/// Of streams that follow each other.
+/// The counters of a range of consecutive stream ids.
 struct Group {
-    /// The number of the first one.
     first: u64,
     counts: Box<[Counts]>,
 }
 
-/// See the module.
+/// The throughput counters of all streams.
 pub struct StreamCounts {
     groups: Box<[OnceLock<Group>]>,
     beyond: Counts,
     read: Mutex<Read>,
 }
 
-/// What was read.
+/// State carried from one export to the next.
 struct Read {
     at: Instant,
     busiest: BusiestStreams,
@@ -91,7 +91,7 @@ impl Default for StreamCounts {
 }
 
 impl StreamCounts {
-    /// Where a stream is counted.
+    /// Returns the counters of a stream.
     pub fn of(&self, stream: StreamId) -> &Counts {
         let at = (stream.0 % GROUP as u64) as usize;
         let first = stream.0 - at as u64;
@@ -101,7 +101,7 @@ impl StreamCounts {
         if group.first == first { &group.counts[at] } else { &self.beyond }
     }
 
-    /// Shows what has passed since the last time.
+    /// Adds the traffic since the last export to the metrics.
     pub fn show(&self, catalog: &Catalog, metrics: &Metrics) {
         let mut read = self.read.lock();
         let Read { at, busiest, labels } = &mut *read;
@@ -124,7 +124,7 @@ impl StreamCounts {
         let counts = self.groups.iter().filter_map(OnceLock::get).flat_map(|group| {
             group.counts.iter().zip(group.first..).map(|(counts, id)| (StreamId(id), counts))
         });
-        // No stream has that number either.
+        // Report the overflow counters under an id that no stream has.
         let counts = counts.chain([(StreamId(u64::MAX), &self.beyond)]);
         let passed = counts.map(|(id, counts)| (id, counts.take()));
         passed.filter(|(_, passed)| *passed != Passed::default()).collect()
@@ -147,12 +147,13 @@ fn set(metrics: &Metrics, label: &StreamLabel, sum: Passed) {
     }
 }
 
-/// Two tenants may have streams of one name.
+/// The label includes the tenant, because stream names are unique only within a tenant.
 fn label(catalog: &Catalog, id: StreamId) -> StreamLabel {
     StreamLabel { stream: name_of_stream(catalog, id) }
 }
 
-/// A stream's name, after its tenant's and a slash unless that is the default one. Empty: it is gone.
+/// Returns `tenant/stream`, or just the stream name in the default tenant. Returns an empty string for a deleted
+/// stream.
 pub fn name_of_stream(catalog: &Catalog, id: StreamId) -> String {
     let row = catalog.stream(id);
     let tenant = row.filter(|row| row.tenant != TenantId::DEFAULT).and_then(|row| catalog.tenant(row.tenant));

@@ -1,4 +1,4 @@
-//! How many subscriptions may be open at once.
+//! Limits the number of concurrent subscriptions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,29 +8,28 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use meridian_transport::metrics::Metrics;
 
-/// The places for subscribers.
+/// A pool with one slot per allowed subscription.
 pub(crate) struct SubscriberPlaces {
     limit: usize,
     free: Arc<Semaphore>,
     metrics: Arc<Metrics>,
 }
 
-/// One of them; dropping gives it back.
+/// A slot for one subscription, released on drop.
 pub(crate) struct SubscriberPlace {
     metrics: Arc<Metrics>,
     _place: OwnedSemaphorePermit,
 }
 
 impl SubscriberPlaces {
-    /// So many.
     pub fn new(limit: usize, metrics: Arc<Metrics>) -> Self {
         Self { limit, free: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))), metrics }
     }
 
-    /// Takes one.
+    /// Acquires a slot without waiting.
     ///
     /// # Errors
-    /// All places are taken.
+    /// OVERLOADED if all slots are in use.
     pub fn take(&self) -> Result<SubscriberPlace, ApiError> {
         let place = self.free.clone().try_acquire_owned().map_err(|_| {
             let limit = self.limit;

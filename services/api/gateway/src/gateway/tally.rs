@@ -1,6 +1,6 @@
-//! What callers have used at this node since it was last reported, by tenant, stream and principal.
+//! Counts the usage on this node since the last report, by tenant, stream and principal.
 //!
-//! Each thread counts on a sheet of its own, whose lock only whoever collects the sheets takes besides.
+//! Each thread updates its own stripe, whose lock is otherwise taken only by the collector.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,28 +13,29 @@ use parking_lot::Mutex;
 
 use super::caller::{Caller, Known};
 
-/// More threads than these share sheets.
+/// Number of stripes. Any further threads share them.
 const SHEETS: usize = 64;
-/// Rows of principals on a sheet. What would need a further one is its stream's and nobody's: streams are bounded, pairs are not.
+/// Maximum number of per-principal rows in a stripe. Further usage is attributed to the stream only, as streams are
+/// bounded but stream-principal pairs are not.
 const NAMED_ROWS: usize = 1 << 16;
 
-/// What somebody has used of a stream.
+/// One principal's usage of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tallied {
     pub tenant: TenantId,
-    /// None: it is of none of the tenant's streams.
+    /// `None` if the usage does not belong to any of the tenant's streams.
     pub stream: Option<StreamId>,
-    /// None: nobody was asked for a name, or the node did it itself.
+    /// `None` for anonymous callers and for the node's own work.
     pub principal: Option<PrincipalName>,
-    /// Of batches that were acknowledged, and were not there before.
+    /// Bytes of acknowledged batches, excluding duplicates.
     pub ingress_bytes: u64,
-    /// Of batches that may be stored, or were by an earlier try.
+    /// Bytes of batches with an unknown outcome, or already stored by an earlier attempt.
     pub doubtful_bytes: u64,
     pub egress_bytes: u64,
     pub requests: u64,
 }
 
-/// The numbers of a [`Tallied`].
+/// The counters of a [`UsageRow`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Used {
     pub ingress_bytes: u64,
@@ -52,7 +53,7 @@ impl Used {
     }
 }
 
-/// A stream, and whose it is.
+/// A stream and its tenant.
 pub(crate) type Place = (TenantId, StreamId);
 
 #[derive(Default)]
@@ -78,12 +79,12 @@ impl Rows {
     }
 }
 
-/// On cache lines of its own.
+/// One thread's counters, aligned to avoid false sharing.
 #[derive(Default)]
 #[repr(align(128))]
 struct Sheet(Mutex<Rows>);
 
-/// See the module.
+/// The node's usage counters, striped by thread.
 pub struct Tally {
     sheets: Arc<[Sheet]>,
     is_on: AtomicBool,
@@ -96,7 +97,8 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// Whether a tenant's usage is counted. `is_metered` is asked until it says so once: metering never ends.
+    /// Whether a tenant's usage is counted. `is_metered` is called only until it first returns `true`, because metering
+    /// never stops.
     pub fn counts(&self, tenant: TenantId, is_metered: impl FnOnce() -> bool) -> bool {
         if !self.is_on.load(Ordering::Relaxed) {
             if !is_metered() {
@@ -107,12 +109,13 @@ impl Tally {
         tenant != TenantId::SYSTEM
     }
 
-    /// Counts.
+    /// Adds usage to the current thread's stripe.
     pub fn add(&self, place: Place, principal: Option<&PrincipalName>, used: Used) {
         self.sheets[own_sheet()].0.lock().add(place, principal, used);
     }
 
-    /// A batch of so many bytes is handed to its shard for a caller. What the node publishes itself is no request.
+    /// Starts tracking a batch of `bytes` that is submitted to its shard. The node's own publishes do not count as
+    /// requests.
     pub fn hand(&self, place: Place, bytes: u64, caller: &Caller) -> Handed {
         let (by, is_request) = match caller {
             Caller::Nobody => (None, false),
@@ -123,7 +126,7 @@ impl Tally {
         Handed { sheets: self.sheets.clone(), place, by, is_request, used }
     }
 
-    /// All that was counted since the last call, each row once.
+    /// Takes all usage counted since the last call, merged across stripes.
     pub fn take(&self) -> Vec<Tallied> {
         let mut all: BTreeMap<(Place, Option<PrincipalName>), Used> = BTreeMap::new();
         for sheet in self.sheets.iter() {
@@ -152,7 +155,7 @@ fn own_sheet() -> usize {
     OWN.with(|own| *own)
 }
 
-/// A batch that its shard has. It is counted when this is dropped: as doubtful, unless the shard has answered.
+/// The usage of a batch submitted to its shard. It is counted on drop, as doubtful unless the shard has responded.
 pub struct Handed {
     sheets: Arc<[Sheet]>,
     place: Place,
@@ -162,14 +165,15 @@ pub struct Handed {
 }
 
 impl Handed {
-    /// The shard has answered.
+    /// Classifies the batch by the shard's response and counts it.
     pub fn answered(mut self, answer: &Result<Ack, Reject>) {
         match answer {
             Ok(ack) if !ack.duplicate => {
                 let (ingress_bytes, requests) = (self.used.doubtful_bytes, self.is_request.into());
                 self.used = Used { ingress_bytes, requests, ..Used::default() };
             }
-            // What a leader has appended before it stepped down may be committed by the next one.
+            // A duplicate stays doubtful, as does a batch that the next leader may still commit after this one stepped
+            // down.
             Ok(_) | Err(Reject::NotLeader | Reject::Damaged) => {}
             Err(_) => self.used = Used::default(),
         }

@@ -1,4 +1,4 @@
-//! API keys that were seen, until the catalog has noted it.
+//! Buffers API key uses until they are recorded in the catalog.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use meridian_types::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// When each was seen last.
+/// The last use of each key that is not in the catalog yet.
 #[derive(Debug, Default)]
 pub struct UsedKeys {
     seen: Mutex<BTreeMap<KeyId, Timestamp>>,
@@ -15,29 +15,29 @@ pub struct UsedKeys {
 }
 
 impl UsedKeys {
-    /// A key was seen; `is_first`: as far as the catalog knows, never before.
+    /// Records a use of a key. `is_first` means that the catalog has no earlier use of it.
     pub fn insert(&self, id: KeyId, now: Timestamp, is_first: bool) {
         if self.seen.lock().insert(id, now).is_none() && is_first {
             self.first.notify_one();
         }
     }
 
-    /// Resolves once a key was seen for the first time.
+    /// Resolves when a key is used for the first time.
     pub async fn first_use(&self) {
         self.first.notified().await;
     }
 
-    /// When one was seen, if that is not noted yet.
+    /// Returns the key's last use, if it is not in the catalog yet.
     pub fn seen(&self, id: KeyId) -> Option<Timestamp> {
         self.seen.lock().get(&id).copied()
     }
 
-    /// All of them.
+    /// Returns the ids of all buffered keys.
     pub fn ids(&self) -> Vec<KeyId> {
         self.seen.lock().keys().copied().collect()
     }
 
-    /// The catalog knows.
+    /// Removes keys whose use the catalog has recorded.
     pub fn noted(&self, ids: &[KeyId]) {
         let mut seen = self.seen.lock();
         for id in ids {

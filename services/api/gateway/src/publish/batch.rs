@@ -1,4 +1,4 @@
-//! One batch, from its request to the shard's leader and back.
+//! Validates one batch, queues it at its shard's leader, and builds the response.
 
 use std::time::Duration;
 
@@ -30,13 +30,13 @@ const RETRY_SOON: Duration = Duration::from_millis(100);
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
 const ELECTION_LOOK: Duration = Duration::from_millis(20);
 
-/// The shard's queue was full for as long as the client waits.
+/// Returns the error for a shard queue that stayed full until the client's deadline.
 pub(crate) fn queue_full() -> ApiError {
     let message = "cannot publish the batch: the shard's queue stayed full until the deadline. Try again; nothing was stored";
     ApiError::new(Reason::DeadlineExceeded, message).retry_after(RETRY_SOON)
 }
 
-/// The client waits no longer.
+/// Returns the error for a batch whose outcome is unknown at the client's deadline.
 pub(crate) fn not_in_time() -> ApiError {
     ApiError::new(
         Reason::DeadlineExceeded,
@@ -53,13 +53,14 @@ pub struct BatchMemory {
 }
 
 impl BatchMemory {
-    /// `message` of the request's bytes; `events` of the budget for decoded events, where that is not enough.
+    /// `message` is the permit for the request's bytes. `events` covers any excess from the budget for decoded events.
     pub fn new(message: BytePermit, events: BytePermit) -> Self {
         Self { _message: message, _events: events }
     }
 }
 
-/// A batch in its shard's queue. It holds its permits until the shard is done with it, also when the client has gone.
+/// A batch in its shard's queue. It holds its permits until the shard is done with it, even if the client has
+/// disconnected.
 pub struct QueuedBatch {
     answer: Option<oneshot::Receiver<Result<Ack, Reject>>>,
     held: BatchMemory,
@@ -69,18 +70,17 @@ pub struct QueuedBatch {
 }
 
 impl QueuedBatch {
-    /// Its permits, for another try, once the shard is done with it.
+    /// Returns the batch's permits for another attempt. Call this only after the shard has replied.
     pub fn give_back(mut self) -> BatchMemory {
         std::mem::take(&mut self.held)
     }
 }
 
-/// What a client waits for.
+/// The durability that a batch needs before it is acknowledged, and the deadline for reaching it.
 #[derive(Clone, Copy, Debug)]
 pub struct Awaited {
-    /// So many regions are to have the batch, this one included.
+    /// Number of regions that must store the batch, including this one.
     pub regions: u32,
-    /// No longer than until then.
     pub deadline: Instant,
 }
 
@@ -92,30 +92,29 @@ pub struct CheckedBatch {
     pub begun: Instant,
     pub deadline: Instant,
     pub held: BatchMemory,
-    /// How many regions are to have it before its client hears of it.
+    /// Number of regions that must store the batch before it is acknowledged.
     pub regions: u32,
-    /// False: the node publishes it itself.
+    /// False if the node itself publishes the batch.
     pub is_callers: bool,
 }
 
 impl CheckedBatch {
-    /// How large it is.
     pub fn bytes(&self) -> u32 {
         u32::try_from(self.publish.batch.len()).unwrap_or(u32::MAX)
     }
 
-    /// What is kept of it until its shard answers.
+    /// Returns the record of this batch that is retained until its shard replies.
     pub fn sent(&self, gateway: &Gateway) -> SentBatch {
         let Self { publish, info, begun, regions, .. } = self;
         SentBatch::new(publish.stream, info, &publish.batch, *begun, gateway.traces()).for_regions(*regions)
     }
 }
 
-/// Why a batch is not queued.
+/// The reason why a batch was not queued.
 pub(crate) enum NotQueued {
-    /// Its shard has no leader now. It may be tried again.
+    /// The shard has no leader at the moment. The batch is returned for a retry.
     NoLeader(Box<CheckedBatch>),
-    /// It never will be.
+    /// The batch was rejected and must not be queued again.
     Refused(ApiError),
 }
 
@@ -135,16 +134,16 @@ impl Drop for QueuedBatch {
     }
 }
 
-/// The instant of a request's deadline in milliseconds; 0: the default.
+/// Converts a request's timeout in milliseconds to a deadline. 0 selects the default.
 pub(crate) fn deadline(millis: u64) -> Instant {
     Instant::now() + if millis == 0 { DEADLINE } else { Duration::from_millis(millis.min(3_600_000)) }
 }
 
 impl Gateway {
-    /// Validates a client's batch, and takes it from its quotas; `held` are its permits.
+    /// Validates a client's batch and charges it to the client's quotas.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The reason why the batch is rejected.
     pub fn check_publish(
         &self,
         stream: &StreamRow,
@@ -161,7 +160,7 @@ impl Gateway {
     /// Checks that the stream accepts publishes, and charges the batch to the caller's quotas. Call once per batch.
     pub(crate) fn admit_publish(&self, stream: &StreamRow, batch: &[u8]) -> Result<(), ApiError> {
         self.check_ready()?;
-        // Also where nobody is asked who calls.
+        // This applies even if authentication is disabled.
         if stream.tenant == TenantId::SYSTEM {
             let message = format!(
                 "cannot publish to system stream {}: only the cluster itself writes to it",
@@ -192,7 +191,7 @@ impl Gateway {
             Sender::Guest => {
                 let is_transactional = BatchView::new(&batch).is_ok_and(|batch| batch.is_transactional());
                 if is_transactional && !self.knows_transactions() {
-                    // Its producer got its id at another node a moment ago.
+                    // The producer has just got its id from another node, and this node's catalog is behind.
                     return Err(self.not_ready());
                 }
                 (accept_in_transaction(batch, &limits), None)
@@ -202,10 +201,10 @@ impl Gateway {
         Ok(CheckedBatch { is_callers: true, ..checked })
     }
 
-    /// The same for the marker that ends a transaction.
+    /// Builds the batch for the marker that ends a transaction.
     ///
     /// # Errors
-    /// There is no such partition.
+    /// NO_SUCH_PARTITION.
     pub fn check_marker(
         &self,
         stream: &StreamRow,
@@ -224,10 +223,10 @@ impl Gateway {
         self.checked(stream, partition, accepted, awaited, BatchMemory::default(), None)
     }
 
-    /// Validates what the node itself publishes, which it may do before it serves clients.
+    /// Validates a batch that the node itself publishes, which it may do before it serves clients.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The reason why the batch is rejected.
     pub fn check_batch(
         &self,
         stream: &StreamRow,
@@ -277,10 +276,10 @@ impl Gateway {
         Ok(CheckedBatch { publish, info, shard, begun, deadline, held, regions, is_callers: false })
     }
 
-    /// Queues a batch at its shard's leader. It waits out a short election, which most clients then never notice.
+    /// Queues a batch at its shard's leader. It waits out a short election, so that most clients never notice one.
     ///
     /// # Errors
-    /// Nothing got an offset.
+    /// The batch was not queued, so nothing was stored.
     pub async fn queue_in_time(&self, mut batch: CheckedBatch) -> Result<QueuedBatch, ApiError> {
         let patience = batch.begun + ELECTION_PATIENCE;
         loop {
@@ -298,10 +297,11 @@ impl Gateway {
         }
     }
 
-    /// Queues a batch at its shard's leader, on whichever node. Calls by one caller keep their order.
+    /// Queues a batch at its shard's leader, on any node, without waiting for an election. Calls by one caller stay in
+    /// order.
     ///
     /// # Errors
-    /// [`NotQueued`]
+    /// See [`EnqueueError`].
     pub(crate) async fn queue_now(&self, batch: CheckedBatch) -> Result<QueuedBatch, NotQueued> {
         self.check_room(batch.shard).map_err(NotQueued::Refused)?;
         let queued = tokio::time::timeout_at(batch.deadline, self.hand_over(&batch));
@@ -317,7 +317,7 @@ impl Gateway {
         }
     }
 
-    /// Whether there is disk space for a shard's batches.
+    /// Checks that there is disk space for a shard's batches.
     ///
     /// # Errors
     /// DISK_FULL.
@@ -353,19 +353,19 @@ impl Gateway {
         }
     }
 
-    /// Waits until a batch is committed, and in as many regions as it is to be.
+    /// Waits until a batch is committed and stored in the required number of regions.
     ///
     /// # Errors
-    /// It got no offset, or it is not known in time whether it did.
+    /// The batch was rejected, or its outcome is unknown at the deadline.
     pub async fn finish_publish(&self, mut begun: QueuedBatch) -> Result<v1::PublishedBatch, ApiError> {
         let result = self.outcome(&mut begun).await?;
         self.finish_acknowledged(&begun, result).await
     }
 
-    /// The response for a batch that its shard has answered, once as many regions have it as it is to be in.
+    /// Builds the response from a shard's reply, after waiting for the required number of regions.
     ///
     /// # Errors
-    /// It got no offset.
+    /// The shard rejected the batch.
     pub async fn finish_acknowledged(
         &self,
         begun: &QueuedBatch,
@@ -380,10 +380,10 @@ impl Gateway {
         Ok(published)
     }
 
-    /// Waits for a shard's answer to a batch.
+    /// Waits for the shard's reply to a batch.
     ///
     /// # Errors
-    /// It is not known in time.
+    /// The deadline passed or the shard stopped, so the outcome is unknown.
     pub async fn outcome(&self, begun: &mut QueuedBatch) -> Result<Result<Ack, Reject>, ApiError> {
         let stopped = || publish_error(PublishError::Stopped);
         let answer = begun.answer.as_mut().ok_or_else(stopped)?;
@@ -395,10 +395,10 @@ impl Gateway {
         answer.map_err(|_| stopped())
     }
 
-    /// The response for a batch that its shard has answered.
+    /// Builds the response from a shard's reply, and updates the publish metrics.
     ///
     /// # Errors
-    /// It got no offset.
+    /// The shard rejected the batch.
     pub(crate) fn published(
         &self,
         result: Result<Ack, Reject>,
@@ -428,8 +428,8 @@ impl Gateway {
         })
     }
 
-    /// The error for a batch that a shard refuses. A producer's session ends with its stream, which may have been
-    /// created again under its name.
+    /// Converts a shard's rejection to an API error. It explains if the producer's session ended because the stream was
+    /// deleted and recreated.
     fn rejected(&self, reject: Reject, stream: StreamId) -> ApiError {
         let is_unknown = matches!(reject, Reject::ProducerExpired);
         let mut error = publish_error(reject.into());
@@ -448,7 +448,7 @@ impl Gateway {
     }
 }
 
-/// A batch that is refused.
+/// Converts a batch validation error to an API error.
 pub fn batch_error(error: BatchError) -> ApiError {
     let reason = match &error {
         BatchError::TooLarge { .. } | BatchError::Uncompressed { .. } | BatchError::TooManyEvents { .. } => {

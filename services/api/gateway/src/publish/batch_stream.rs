@@ -1,8 +1,10 @@
-//! PublishBatches: batch after batch of one client, each answered when it is committed.
+//! Implements PublishBatches: a stream of batches from one client, each acknowledged when it is committed.
 //!
-//! Order is kept within a shard. A batch whose shard has no leader waits for one in a task of its own, with later
-//! ones of that shard behind it; those of other shards pass them. A client over its quota is not read from. Where that would take long the
-//! stream ends: to refuse one batch and take the next would break their order.
+//! Order is preserved within a shard. A batch whose shard has no leader is parked in its own task, with later batches
+//! of that shard behind it, while those of other shards proceed.
+//!
+//! A client that is over its quota is not read from. If that would last long, the stream ends, because rejecting one
+//! batch and accepting the next would break their order.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -27,14 +29,14 @@ use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::request_messages::RequestStream;
 use meridian_transport::response_stream::ResponseStream;
 
-/// Bytes of a stream's batches that wait for leaders. They are part of the node's budget for publishes, and a shard
-/// without a leader must not block everybody else's.
+/// Limit on a stream's batches that are waiting for a leader. They count against the node's publish budget, so a
+/// leaderless shard must not block other publishers.
 const BESIDE_BYTES: u32 = 1024 * 1024;
 
-/// What a request holds besides its batch at most: names, numbers and the gRPC frame.
+/// Maximum bytes in a request besides its batch: names, numbers and the gRPC frame.
 const BESIDE_A_BATCH: u64 = 4096;
 
-/// Reads batches until the client closes its side or the node stops, and answers each by its deadline.
+/// Reads batches until the client closes its side or the node stops, and responds to each by its deadline.
 pub(crate) async fn take_batches(
     gateway: Gateway,
     requests: RequestStream<v1::PublishBatchesRequest>,
@@ -42,7 +44,7 @@ pub(crate) async fn take_batches(
 ) {
     let mut deadlines = Deadlines::default();
     take(&gateway, requests, responses, &mut deadlines).await;
-    // Pending answers keep the gateway alive; waiting for their deadlines must not.
+    // Pending responses keep the gateway alive, but waiting for their deadlines must not.
     drop(gateway);
     deadlines.run_out().await;
 }
@@ -61,8 +63,8 @@ async fn take(
     let refused = gateway.until_moved();
     tokio::pin!(draining, refused);
     let end = 'taking: loop {
-        // The answer's place is reserved before the batch is read: a client that does not read its answers is not
-        // read from, and holds nothing.
+        // Reserve the response slot before reading the batch, so that a client that does not read its responses is not
+        // read from and holds no memory.
         let permit = tokio::select! {
             // Deadlines first, or a client that sends without a pause would starve them.
             biased;
@@ -93,7 +95,7 @@ async fn take(
         let (request, held) = match message {
             Ok(Some(message)) => message,
             Ok(None) => return,
-            // Queued batches are answered first, then the stream ends with this.
+            // The stream ends with this status after the responses to the queued batches.
             Err(status) => return responses.end_with(status),
         };
         let mut pending = PendingAnswer::new(gateway.clone(), permit, request.request_id, under_way.clone());
@@ -120,7 +122,7 @@ async fn take(
             Ok(begun) => drop(tokio::spawn(finish(pending, Ok(begun)))),
             Err(NotQueued::Refused(error)) => pending.send(Err(error)),
             Err(NotQueued::NoLeader(batch)) => {
-                // Without room nothing more is read until one of the waiting batches was queued or refused.
+                // If the budget is exhausted, reading pauses until a parked batch is queued or rejected.
                 let room = beside.clone().acquire_many_owned(batch.bytes().min(BESIDE_BYTES));
                 let room = deadlines.beside(room).await;
                 let turn = turns.next(batch.shard);
@@ -136,7 +138,8 @@ async fn take(
     responses.end(end);
 }
 
-/// Has the next batch wait for the quotas of a tenant before it is read. Gives the tenant; none: there is no such quota.
+/// Makes the next batch wait for a tenant's quotas before it is read. Returns the tenant, or `None` if no publish quota
+/// applies.
 fn hold_next(
     gateway: &Gateway,
     requests: &RequestStream<v1::PublishBatchesRequest>,
@@ -149,7 +152,8 @@ fn hold_next(
     Some(tenant)
 }
 
-/// Lets a batch wait for its quotas that was read before it was known whose it is. It gives its bytes of the node's budget back for that.
+/// Throttles a batch that was read before its tenant was known. While it waits, its bytes are returned to the node's
+/// request budget.
 async fn hold_read(gateway: &Gateway, tenant: TenantId, message: BytePermit) -> Result<BytePermit, ApiError> {
     let payer = gateway.payer(tenant);
     gateway.check_quotas(&payer, PUBLISHING, HELD_AT_MOST)?;
@@ -163,7 +167,7 @@ async fn hold_read(gateway: &Gateway, tenant: TenantId, message: BytePermit) -> 
     Box::pin(gateway.until_turn(tenant, PUBLISHING, HELD_AT_MOST)).await.map(|()| aside)
 }
 
-/// Queues a batch at its shard's leader on this node, which answers it itself.
+/// Queues a batch at a leader on this node, whose task then sends the response.
 async fn queue_here(
     leader: &ShardHandle,
     batch: CheckedBatch,
@@ -184,15 +188,16 @@ async fn queue_here(
     }
 }
 
-/// The last stream that was looked up, and the catalog's state then.
+/// The last stream that was looked up, and the catalog state that it came from.
 struct Known {
     named: v1::StreamRef,
-    /// Weak: an idle client would keep an old catalog in memory.
+    /// Weak, so that an idle client does not keep an old catalog in memory.
     state: Weak<Catalog>,
     row: Arc<StreamRow>,
 }
 
-/// Validates a batch, and gives the number of its stream's partitions. `held_for`: the tenant for whose quotas it has waited.
+/// Validates a batch, and writes its stream's partition count to `partitions`. `throttled_for` is the tenant whose
+/// quotas it has already waited for.
 async fn check(
     gateway: &Gateway,
     request: v1::PublishBatchesRequest,
@@ -201,8 +206,8 @@ async fn check(
     held_for: Option<TenantId>,
     partitions: &mut u32,
 ) -> Result<CheckedBatch, ApiError> {
-    // Looked up again whenever the catalog has changed: a stream can be deleted or grow, and a publisher lose its
-    // rights, while the connection is open.
+    // The lookup is repeated whenever the catalog changes: while the connection is open, a stream can be deleted or
+    // gain partitions, and a publisher can lose its permissions.
     let state = gateway.catalog().state();
     let is_same = |known: &&Known| {
         request.stream.as_ref() == Some(&known.named)
@@ -217,7 +222,7 @@ async fn check(
         None => {
             let (_, mut row) = gateway.stream_meant(request.stream.as_ref(), request.stream_id).await?;
             if !has_it(&row) {
-                // The client may have heard of more partitions before this node.
+                // The client may have learnt of new partitions before this node.
                 (_, row) = gateway.newest_stream(request.stream.as_ref(), request.stream_id).await?;
             }
             *known =
@@ -242,8 +247,8 @@ async fn check(
     gateway.check_publish(&row, partition, batch, awaited, room, Sender::Client(choice))
 }
 
-/// Batches stay in memory for readers long after the message's permit was returned. One that is a small part of its
-/// message is copied, so as not to keep all of it.
+/// Copies a batch that is a small part of its message. Batches stay cached for readers long after the message's permit
+/// is released, and would keep the whole message alive.
 fn unpinned(batch: Bytes, message_bytes: u64) -> Bytes {
     let is_most = message_bytes <= batch.len() as u64 + BESIDE_A_BATCH;
     if is_most { batch } else { Bytes::copy_from_slice(&batch) }
@@ -261,14 +266,14 @@ async fn finish(pending: PendingAnswer, begun: Result<QueuedBatch, ApiError>) {
 #[derive(Default)]
 struct Turns(HashMap<ShardId, oneshot::Receiver<()>>);
 
-/// A place in the queue of a shard. Dropping it lets the next one go.
+/// A position in a shard's queue. Dropping it releases the next ticket.
 struct Turn {
     before: Option<oneshot::Receiver<()>>,
     _after: oneshot::Sender<()>,
 }
 
 impl Turns {
-    /// Whether anything waits for a shard.
+    /// Returns whether any batch is waiting for a shard.
     fn is_awaited(&mut self, shard: ShardId) -> bool {
         let last = self.0.get_mut(&shard).map(oneshot::Receiver::try_recv);
         let waits = matches!(last, Some(Err(oneshot::error::TryRecvError::Empty)));
@@ -278,7 +283,7 @@ impl Turns {
         waits
     }
 
-    /// A place at the end of a shard's queue.
+    /// Returns a ticket at the end of a shard's queue.
     fn next(&mut self, shard: ShardId) -> Turn {
         let (after, ended) = oneshot::channel();
         Turn { before: self.0.insert(shard, ended), _after: after }
@@ -286,7 +291,7 @@ impl Turns {
 }
 
 impl Turn {
-    /// Waits until it is first.
+    /// Waits until this ticket is at the front of its queue.
     async fn come(mut self) -> Self {
         if let Some(before) = self.before.take() {
             // The channel closes; nothing is ever sent.
@@ -302,7 +307,8 @@ enum Place {
     Slow,
 }
 
-/// Reserves a place in the stream of answers. Slow: all places hold answers that the client does not read.
+/// Reserves a slot in the response stream. Returns `SlowReader` if all slots hold responses that the client does not
+/// read.
 async fn place_for_answer(
     gateway: &Gateway,
     responses: &ResponseStream<v1::PublishBatchesResponse>,
@@ -313,7 +319,7 @@ async fn place_for_answer(
         match tokio::time::timeout(gateway.config().slow_reader, place).await {
             Ok(Ok(permit)) => return Place::Free(permit),
             Ok(Err(_)) => return Place::Gone,
-            // Uncommitted batches hold places too: then it is not the client who is slow.
+            // Uncommitted batches occupy slots too, in which case the client is not the slow party.
             Err(_) if Arc::strong_count(under_way) > 1 => {}
             Err(_) => return Place::Slow,
         }
@@ -356,7 +362,7 @@ mod tests {
                 drop(turn);
             })
         };
-        // Whoever is first to wait is not first for that.
+        // The order of the tickets counts, not the order in which they start waiting.
         let third = waits(third, 3);
         tokio::task::yield_now().await;
         let second = waits(second, 2);

@@ -1,7 +1,6 @@
-//! How many regions are to have an event before it is acknowledged, and the wait for them.
+//! Determines how many regions must store an event before it is acknowledged, and waits for them.
 //!
-//! In: what a publish asks for, and what other regions report. Out: answers with the regions that have the event. Must never take back what is
-//! stored: past the deadline the answer says how many regions are missing.
+//! A stored event is never rolled back. After the deadline, the response reports how many regions are missing.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +16,7 @@ use crate::gateway::Gateway;
 use crate::publish::batch::deadline;
 use meridian_reads::own_replicas::blocking;
 
-/// A frame of a shard that this region writes.
+/// The position of a frame in a shard that this region writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FramePlace {
     pub shard: ShardId,
@@ -32,7 +31,7 @@ impl AwaitsRegions for Told {
     }
 
     fn tell(self: Box<Self>) {
-        // It may have given up just now.
+        // The waiter may just have timed out.
         let _ = self.0.send(());
     }
 }
@@ -42,10 +41,11 @@ fn refused(reason: Reason, message: impl Into<String>) -> ApiError {
 }
 
 impl Gateway {
-    /// How many regions are to have what is published to a stream, this one included.
+    /// Returns how many regions must store a publish to this stream, including this one.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT; DURABILITY_UNAVAILABLE: there are not so many. What is not offered is never ignored.
+    /// INVALID_ARGUMENT, or DURABILITY_UNAVAILABLE if the cluster has too few regions. An unsupported durability is
+    /// never ignored.
     pub fn regions_wanted(
         &self,
         durability: Option<&v1::Durability>,
@@ -59,7 +59,7 @@ impl Gateway {
     fn check_regions(&self, asked: u32) -> Result<(), ApiError> {
         let state = self.catalog().state();
         let regions: BTreeSet<_> = state.nodes().map(|node| node.region).collect();
-        // A node that has just begun may know of none.
+        // A node that has just started may know of no regions.
         let count = regions.len().max(1);
         if asked as usize > count {
             let message = format!(
@@ -70,21 +70,21 @@ impl Gateway {
         Ok(())
     }
 
-    /// Where a batch lies that was acknowledged.
+    /// Returns the position of an acknowledged batch's frame.
     pub fn frame_of(&self, ack: &Ack) -> FramePlace {
-        // A retry may find its original in a past incarnation's log, whose seqs are its own.
+        // A retry may find its original in a past incarnation's log, which has its own seqs.
         let home = self.host().home_shard_id(ack.lane.stream, ack.lane.partition);
         FramePlace { shard: ShardId { origin: ack.lane.origin, ..home }, seq: ack.seq }
     }
 
-    /// This region, and those that have reported a frame durable.
+    /// Returns the names of this region and of those that have reported a frame as durable.
     pub fn durable_in(&self, frame: FramePlace) -> Vec<String> {
         let mut regions = self.board().that_have(frame.shard, frame.seq);
         regions.insert(0, self.me().region.to_string());
         regions
     }
 
-    /// Waits until so many regions have a frame, this one included, or the deadline passes.
+    /// Waits until `min_regions` regions, including this one, store a frame, or until the deadline passes.
     pub async fn until_in_regions(&self, frame: FramePlace, wanted: u32, deadline: Instant) {
         if wanted > 1 {
             let (told, reached) = oneshot::channel();
@@ -93,14 +93,14 @@ impl Gateway {
         }
     }
 
-    /// Says in a position which regions have its event now, and how many of so many are missing.
+    /// Sets in `position` the regions that store its event, and how many of `min_regions` are missing.
     pub(crate) fn place_regions(&self, position: &mut v1::Position, frame: FramePlace, wanted: u32) {
         position.regions = self.durable_in(frame);
         let there = u32::try_from(position.regions.len()).unwrap_or(u32::MAX);
         position.missing_regions = wanted.saturating_sub(there);
     }
 
-    /// Waits until an event is stored in so many regions.
+    /// Implements AwaitDurable: waits until an event is stored in the requested number of regions.
     pub(crate) async fn await_durable(
         &self,
         request: v1::AwaitDurableRequest,
@@ -143,7 +143,7 @@ impl Gateway {
         Ok(v1::AwaitDurableResponse { position: Some(position) })
     }
 
-    /// In which frame an event lies, as whoever holds the lane says.
+    /// Returns the frame that contains an event, from any node that stores the lane.
     pub async fn find_frame(
         &self,
         lane: Lane,
@@ -158,14 +158,14 @@ impl Gateway {
         Ok(found.into_iter().flatten().next().map(|(seq, hlc)| (FramePlace { shard, seq }, hlc)))
     }
 
-    /// The same in this node's replica.
+    /// Returns the frame that contains an event in this node's replica.
     pub async fn find_frame_here(&self, lane: Lane, offset: Offset) -> Result<Option<(Seq, Hlc)>, ApiError> {
         let reader = self.host().reader();
         blocking(move || Ok(reader.frame_with(lane, offset)?.map(|header| (header.seq, header.hlc)))).await
     }
 }
 
-/// How many regions a publish asks for.
+/// Returns the number of regions that a publish requests.
 fn asked_for(durability: &v1::Durability) -> Result<u32, ApiError> {
     use v1::durability::Level;
     // An unknown level must not be taken for the default.

@@ -1,4 +1,4 @@
-//! Publish: the events of one request, by partition.
+//! Implements Publish: groups the events of one request by partition and publishes a batch for each.
 
 use std::collections::BTreeMap;
 
@@ -19,15 +19,15 @@ use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::call_limits::{BATCH_OVERHEAD, PUBLISH_BATCHES};
 use meridian_transport::request_messages::RequestMessage;
 
-/// What an event takes in a batch besides key, value and headers, rounded up.
+/// Bytes that an event occupies in a batch besides its key, value and headers, rounded up.
 const EVENT_OVERHEAD: usize = 32;
-/// Memory of a decoded event and its result besides their bytes, and of a header: two bytes on the wire can make one.
+/// Memory overhead of a decoded event with its result, and of a header. Two bytes on the wire are enough to create one.
 const EVENT_MEMORY: u64 = 384;
 const HEADER_MEMORY: u64 = 192;
-/// Up to here the bound for each request covers it.
+/// Decoded events up to this size need no permit, because the per-request memory bound covers them.
 pub(crate) const FREE_MEMORY: u64 = 256 * 1024;
 
-/// A permit for the decoded events, besides that of the message.
+/// Acquires a permit for the decoded events, in addition to the message's.
 async fn room_for_events(gateway: &Gateway, counts: PublishCounts) -> Result<BytePermit, ApiError> {
     let (events, headers) = (counts.events as u64, counts.headers as u64);
     let batches = events.saturating_sub(PUBLISH_BATCHES).min(PARTITIONS.into());
@@ -39,8 +39,8 @@ async fn room_for_events(gateway: &Gateway, counts: PublishCounts) -> Result<Byt
     gateway.budgets().decoded.acquire_soon(bytes, "large publishes").await
 }
 
-/// Publishes, and gives the response with its permit. `keyless` chooses the partition of events that name neither
-/// a partition nor a key.
+/// Publishes a request's events, and returns the response with its permit. `keyless` chooses the partition of events
+/// that have neither a partition nor a key.
 pub(crate) async fn publish_events(
     gateway: &Gateway,
     arrived: RequestMessage,
@@ -48,7 +48,7 @@ pub(crate) async fn publish_events(
 ) -> Result<(v1::PublishResponse, BytePermit), ApiError> {
     let RequestMessage { bytes, taken: mut held } = arrived;
     let counts = count_publish(&bytes)?;
-    // There are no more batches than events: the rest of the permit is returned.
+    // There cannot be more batches than events, so release the rest of the permit.
     let batches = PUBLISH_BATCHES.min(counts.events as u64);
     held = held.split(bytes.len() as u64 + batches * BATCH_OVERHEAD);
     let mut decoded = room_for_events(gateway, counts).await?;
@@ -58,7 +58,7 @@ pub(crate) async fn publish_events(
     payer.check_booked()?;
     gateway.check_quotas(&payer, PUBLISHING, GRACE)?;
     let regions = gateway.regions_wanted(request.durability.as_ref(), &stream)?;
-    // Too many were refused before decoding.
+    // Requests with too many events were rejected before decoding.
     if request.events.is_empty() {
         return Err(ApiError::new(
             Reason::InvalidArgument,
@@ -73,7 +73,7 @@ pub(crate) async fn publish_events(
     let awaited = Awaited { regions, deadline: deadline(request.deadline_ms) };
     let (now, limits) = (gateway.clock().now(), limits_of(gateway, &stream, Sender::Client(None)));
     if let Some(producer) = request.producer.as_ref().map(producer_of).transpose()? {
-        // Keyless events go by producer id, so that retries find their originals.
+        // Keyless events are partitioned by producer id, so that retries find their originals.
         let candidates = Candidates::new(&stream, &request.events, producer.id.0 as u32);
         let events = request.events.into_iter().map(|event| event_of(event, now)).collect();
         let batch = encode(events, Some(producer), limits)?;
@@ -102,7 +102,7 @@ pub(crate) async fn publish_events(
         };
         begun.push((places, started));
     }
-    // The batches hold their share.
+    // Each batch now holds its own share of the permit.
     drop(held);
     // A request that fails as a whole gets an error status; one that fails in part has a result for each event.
     let only = begun.len() == 1;
@@ -122,7 +122,7 @@ pub(crate) async fn publish_events(
     Ok((answer, decoded.split(counts.events as u64 * EVENT_MEMORY)))
 }
 
-/// Events by partition, each with its index in the request.
+/// Groups events by partition, each with its index in the request.
 fn split(
     stream: &StreamRow,
     events: Vec<v1::Event>,
@@ -143,7 +143,7 @@ fn event_of(event: v1::Event, now: Timestamp) -> Event {
     Event { key: event.key, value: event.value, headers, timestamp }
 }
 
-/// The permits of a batch: of the message's, and what is missing of the decoded events'.
+/// Takes a batch's permits from the message's permit, and any remainder from that of the decoded events.
 fn room_of(batch: &[u8], held: &mut BytePermit, decoded: &mut BytePermit) -> BatchMemory {
     let needed = batch.len() as u64 + BATCH_OVERHEAD;
     let message = held.split(needed);

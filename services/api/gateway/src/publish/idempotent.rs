@@ -1,6 +1,7 @@
-//! Idempotent Publish: the batch of a producer is stored once, however often it is sent, also when the stream got
-//! more partitions in between. The original is looked for in the partitions that the keys belonged to before, for as
-//! long as a retry may come.
+//! Idempotent Publish: a producer's batch is stored once however often it is sent, even if partitions were added in
+//! between.
+//!
+//! For as long as a retry may arrive, the original is looked up in the partitions to which the keys mapped before.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,26 +27,25 @@ pub(crate) fn partition_of(event: &v1::Event, keyless: u32, partitions: u32) -> 
     }
 }
 
-/// The partition that all events of a publish have, in a stream of `among` partitions.
+/// The partition to which all events of a publish map when the stream has `partition_count` partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Candidate {
     partition: Partition,
     among: u32,
 }
 
-/// The partition of an idempotent publish, and those that it would have had before the stream grew.
+/// The partition of an idempotent publish, and those that it would have had before partitions were added.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Candidates {
-    /// None: the events belong to several partitions, which is refused.
+    /// `None` if the events map to several partitions, which is rejected.
     now: Option<Candidate>,
-    /// Newest first, each partition once.
+    /// The former partitions, newest first and without duplicates.
     before: Vec<Candidate>,
-    /// Whether the request names the partition.
+    /// Whether the request specifies the partition.
     is_named: bool,
 }
 
 impl Candidates {
-    /// Of these events.
     pub fn new(row: &StreamRow, events: &[v1::Event], keyless: u32) -> Self {
         let candidate = |among: u32| {
             let mut partitions = events.iter().map(|event| partition_of(event, keyless, among));
@@ -63,10 +63,10 @@ impl Candidates {
     }
 }
 
-/// Publishes the batch, unless one of the candidates has it already.
+/// Publishes the batch, unless one of the candidate partitions has it already.
 ///
 /// # Errors
-/// It was stored nowhere, or that is not known in time.
+/// The batch was not stored, or its outcome is unknown at the deadline.
 pub(crate) async fn publish_once(
     gateway: &Gateway,
     row: &StreamRow,
@@ -86,7 +86,7 @@ pub(crate) async fn publish_once(
             gateway.check_admitted(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
         let mut begun = gateway.queue_in_time(asked).await?;
         match gateway.outcome(&mut begun).await? {
-            // It may go on with what its producer sent when the key was elsewhere.
+            // The batch may continue a sequence that its producer started in the key's former partition.
             Err(Reject::ProducerExpired) => room = begun.give_back(),
             result => return gateway.finish_acknowledged(&begun, result).await.map_err(just_grown),
         }
@@ -117,7 +117,7 @@ pub(crate) async fn publish_once(
     gateway.finish_publish(gateway.queue_in_time(checked).await?).await.map_err(just_grown)
 }
 
-/// Looks for a batch in a partition that its keys belonged to. It is never stored there anew.
+/// Looks for a batch in a former partition of its keys, without ever storing it there.
 async fn look_up(gateway: &Gateway, asked: CheckedBatch) -> Result<Lookup, ApiError> {
     let batch = asked.publish.batch.clone();
     let mut begun = gateway.queue_in_time(asked).await?;
@@ -132,8 +132,8 @@ async fn look_up(gateway: &Gateway, asked: CheckedBatch) -> Result<Lookup, ApiEr
     }
 }
 
-/// Whether the events at that offset are those of the batch. A client that numbers each partition's events from 0
-/// may mean others by the same sequence.
+/// Returns whether the events at the acknowledged offset are those of `batch`. A client that numbers each partition's
+/// events from 0 may use the same sequence for different events.
 async fn is_at(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bool, ApiError> {
     let (lane, at) = (ack.lane, ack.base_offset);
     let Some(shard) = gateway.reads().shard_of(lane) else { return Ok(true) };
@@ -147,7 +147,7 @@ async fn is_at(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bool, ApiEr
     Ok(found.find(|found| found.base == at).is_none_or(|found| are_the_same(found.batch.clone(), batch)))
 }
 
-/// What a client is told where a partition's leader has heard of more partitions than this node.
+/// Makes PARTITIONS_CHANGED retryable. It means that the partition's leader knows of more partitions than this node.
 fn just_grown(error: ApiError) -> ApiError {
     if error.reason != Reason::PartitionsChanged {
         return error;
@@ -157,7 +157,8 @@ fn just_grown(error: ApiError) -> ApiError {
     ApiError::new(Reason::NotReady, message).retry_after(Duration::from_millis(100))
 }
 
-/// Whether two batches have the same events, whenever these happened: that may be the time of the try.
+/// Returns whether two batches have the same events. Timestamps are ignored, because they may be the time of the
+/// attempt.
 fn are_the_same(one: Bytes, other: Bytes) -> bool {
     let events = |batch| decode(batch, &Limits::STORED).map(|all| all.map(|record| record.event));
     let (Ok(one), Ok(other)) = (events(one), events(other)) else { return false };
@@ -167,7 +168,7 @@ fn are_the_same(one: Bytes, other: Bytes) -> bool {
 
 enum Lookup {
     Here(v1::PublishedBatch),
-    /// `is_next`: whether its sequence would have been its producer's next one there.
+    /// `is_next` is true if the batch's sequence would have been its producer's next in that partition.
     Not {
         is_next: bool,
         held: BatchMemory,
@@ -220,7 +221,7 @@ mod tests {
         }
     }
 
-    /// While there was one partition any keys shared it.
+    /// While the stream had one partition, all keys shared it.
     #[test]
     fn keys_that_were_together_once_are_looked_for_there_alone() {
         let row = row(8, &[1, 8]);

@@ -1,4 +1,5 @@
-//! What a stream takes of a client, by its `max.message.bytes`. For a stream without one nothing is parsed or allocated.
+//! Derives a stream's size limits from its `max.message.bytes`. Nothing is parsed or allocated for a stream without
+//! that setting.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +11,16 @@ use meridian_types::limits::{event_bytes, message_bytes};
 
 use crate::gateway::Gateway;
 
-/// Whose a batch is.
+/// The kind of client that sent a batch.
 #[derive(Clone, Copy)]
 pub enum Sender {
-    /// A client of the bus, and how the partition was chosen by key.
+    /// A native client, with the partition choice if it partitioned by key.
     Client(Option<Choice>),
-    /// A client of Kafka: the batch may be part of a transaction.
+    /// A Kafka client. The batch may be part of a transaction.
     Guest,
 }
 
-/// What a batch for this stream may hold.
+/// Returns the limits for a batch that is published to this stream.
 pub fn limits_of(gateway: &Gateway, stream: &StreamRow, sender: Sender) -> Limits {
     by_labels(&stream.settings.labels, sender, || gateway.catalog().state().feature_level())
 }
@@ -27,11 +28,12 @@ pub fn limits_of(gateway: &Gateway, stream: &StreamRow, sender: Sender) -> Limit
 fn by_labels(labels: &BTreeMap<String, String>, sender: Sender, level: impl FnOnce() -> u32) -> Limits {
     let mut limits = Limits::DEFAULT;
     let Some(message_bytes) = message_bytes(labels) else { return limits };
-    // Nodes of earlier releases would take a larger event for damage.
+    // Nodes of earlier releases would treat a larger event as corruption.
     if level() >= FeatureLevel::LargeEvents.number() {
         limits.event_bytes = event_bytes(labels);
     }
-    // Only Kafka's clients fit their batches to it. Those of the others, and of a restore, are as large as they come.
+    // Only Kafka clients size their batches by this setting. Other clients and restores may send batches of any valid
+    // size.
     if matches!(sender, Sender::Guest) {
         limits.batch_bytes = message_bytes;
     }

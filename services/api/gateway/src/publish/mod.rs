@@ -1,7 +1,6 @@
-//! Publishing: events and batches go to their shards' leaders, and offsets come back.
+//! The publish path: sends events and batches to their shards' leaders and returns their offsets.
 //!
-//! Flows in: requests of publishers. Flows out: batches for shards, and an answer for each. Must never answer that a batch is
-//! stored before its shard says so.
+//! A batch is never acknowledged before its shard has acknowledged it.
 
 pub mod batch;
 pub(crate) mod batch_stream;

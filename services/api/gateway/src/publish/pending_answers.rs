@@ -1,6 +1,7 @@
-//! The answers to batches of a PublishBatches stream whose shards this node leads. Each is sent once: by the shard's
-//! own task, by the report of the last region that is to have the batch, or when its deadline passes. None of them needs a task, a timer
-//! or a channel.
+//! Tracks the pending responses of a PublishBatches stream, for shards that this node leads.
+//!
+//! Each response is sent once: by the shard's task, on the report of the last required region, or at its deadline. None
+//! needs its own task, timer or channel.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -21,19 +22,19 @@ use crate::publish::batch::{BatchMemory, not_in_time, publish_error};
 use crate::publish::durability::FramePlace;
 use crate::publish::sent_batch::SentBatch;
 
-/// How many answered batches may stay in the queue of deadlines before it is cleaned up.
+/// Sent responses are purged from the deadline heap when it has twice this many entries.
 const ANSWERED: usize = 1024;
-/// How often an ended stream checks whether answers are still pending.
+/// Interval at which an ended stream checks whether responses are still pending.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// An answer that was not sent yet, with its reserved place in the stream.
+/// A response that has not been sent yet, with its reserved slot in the stream.
 pub(crate) struct PendingAnswer {
     pub gateway: Gateway,
     permit: mpsc::OwnedPermit<v1::PublishBatchesResponse>,
     request_id: u64,
-    /// The number of the stream's partitions; 0: unknown.
+    /// The stream's partition count, or 0 if unknown.
     pub partitions: u32,
-    /// It is stored here, and other regions are to have it, too.
+    /// Set once the batch is stored locally and is waiting for other regions.
     stored: Option<StoredBatch>,
     _under_way: Arc<()>,
 }
@@ -45,7 +46,7 @@ struct StoredBatch {
 }
 
 impl PendingAnswer {
-    /// The answer to a request, which holds `under_way` until it is sent.
+    /// Creates the pending response to a request. It holds `in_flight` until it is sent.
     pub fn new(
         gateway: Gateway,
         permit: mpsc::OwnedPermit<v1::PublishBatchesResponse>,
@@ -55,7 +56,6 @@ impl PendingAnswer {
         Self { gateway, permit, request_id, partitions: 0, stored: None, _under_way: under_way }
     }
 
-    /// Sends it.
     pub fn send(self, result: Result<v1::PublishedBatch, ApiError>) {
         use v1::publish_batches_response::Result as Answer;
         let result = match result {
@@ -74,7 +74,7 @@ impl PendingAnswer {
 }
 
 impl PendingAnswer {
-    /// Sends that the batch is stored, and who has it by now.
+    /// Acknowledges the batch with the regions that store it so far.
     fn send_stored(self, stored: StoredBatch) {
         let StoredBatch { mut published, frame, regions } = stored;
         if let Some(first) = &mut published.first {
@@ -93,8 +93,8 @@ impl Expiring for PendingAnswer {
     }
 }
 
-/// An answer that waits for other regions. [`Deadlines`] owns it: a strong reference would form a cycle, because the answer holds the
-/// gateway, which holds the board that holds this.
+/// A response that waits for other regions. [`Deadlines`] owns it: a strong reference would form a cycle, because the
+/// response holds the gateway, which holds the board that holds this waiter.
 struct AwaitedAnswer(Weak<Mutex<Option<PendingAnswer>>>);
 
 impl AwaitsRegions for AwaitedAnswer {
@@ -110,10 +110,10 @@ impl AwaitsRegions for AwaitedAnswer {
     }
 }
 
-/// Shared by the shard and the deadline; none once it was sent.
+/// A response shared by the shard and its deadline. `None` once it has been sent.
 type SharedAnswer<O> = Arc<Mutex<Option<O>>>;
 
-/// What a shard answers a batch through. It holds the batch's permits until the shard is done with it.
+/// The callback through which a shard replies to a batch. It holds the batch's permits until the shard is done with it.
 pub(crate) struct BatchReply {
     answer: SharedAnswer<PendingAnswer>,
     sent: SentBatch,
@@ -122,7 +122,6 @@ pub(crate) struct BatchReply {
 }
 
 impl BatchReply {
-    /// For a valid batch.
     pub fn new(
         answer: SharedAnswer<PendingAnswer>,
         sent: SentBatch,
@@ -139,7 +138,7 @@ impl BatchReply {
         }
     }
 
-    /// It is answered once they have it. Its place among the deadlines stays.
+    /// Defers the response until enough regions store the batch. Its deadline still applies.
     fn wait_for_regions(&self, ack: Ack) {
         let mut answer = self.answer.lock();
         let Some(pending) = answer.as_mut() else { return };
@@ -185,13 +184,13 @@ impl Drop for BatchReply {
     }
 }
 
-/// Something that expires.
+/// A value that acts when its deadline passes.
 pub(crate) trait Expiring {
-    /// The deadline has passed.
+    /// Called when the deadline has passed.
     fn expire(self);
 }
 
-/// The deadlines of pending answers.
+/// The deadlines of pending responses.
 pub(crate) struct Deadlines<O> {
     due: BinaryHeap<Reverse<Expiry<O>>>,
     /// Fires at the earliest deadline, or before.
@@ -236,19 +235,19 @@ impl<O> Default for Deadlines<O> {
 }
 
 impl<O: Expiring> Deadlines<O> {
-    /// Adds a pending answer.
+    /// Adds a pending response that expires at `deadline`.
     pub fn wait(&mut self, pending: O, deadline: Instant) -> SharedAnswer<O> {
         let answer = Arc::new(Mutex::new(Some(pending)));
         self.due.push(Reverse(Expiry { at: deadline, answer: answer.clone() }));
         answer
     }
 
-    /// The earliest deadline of an answer that is still pending.
+    /// Returns the earliest deadline of a response that is still pending.
     fn first(&mut self) -> Option<Instant> {
         while self.due.peek().is_some_and(|Reverse(due)| due.is_answered()) {
             self.due.pop();
         }
-        // A late deadline at the top hides answered ones below it.
+        // A pending entry at the top of the heap hides the sent ones below it.
         if self.due.len() > 2 * ANSWERED {
             self.due.retain(|Reverse(due)| !due.is_answered());
         }
@@ -264,7 +263,7 @@ impl<O: Expiring> Deadlines<O> {
         }
     }
 
-    /// Awaits another future, and expires answers meanwhile.
+    /// Awaits `future`, expiring responses in the meantime.
     pub async fn beside<T>(&mut self, other: impl Future<Output = T>) -> T {
         tokio::pin!(other);
         loop {
@@ -276,7 +275,7 @@ impl<O: Expiring> Deadlines<O> {
         }
     }
 
-    /// Waits for the earliest deadline and expires what has reached it. Pending for ever where there is none.
+    /// Waits for the earliest deadline and expires all entries that are due. Never resolves if there are no entries.
     pub async fn passed(&mut self) {
         let Some(first) = self.first() else { return std::future::pending().await };
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(first)));
@@ -287,7 +286,7 @@ impl<O: Expiring> Deadlines<O> {
         self.expire(Instant::now());
     }
 
-    /// Expires what is late until nothing is pending.
+    /// Expires entries as they become due, until none is pending.
     pub async fn run_out(mut self) {
         while let Some(first) = self.first() {
             sleep_until(first.min(Instant::now() + LOOK_EVERY)).await;
@@ -319,7 +318,7 @@ mod tests {
         deadlines.passed().await;
         assert_eq!((Instant::now() - begun, *late.lock()), (Duration::from_millis(10), 1));
         assert!(first.lock().is_none() && last.lock().is_some());
-        // A later answer may have an earlier deadline.
+        // A later entry may have an earlier deadline.
         let sooner = deadlines.wait(Counted(late.clone()), at(500));
         deadlines.passed().await;
         assert_eq!((Instant::now() - begun, *late.lock()), (Duration::from_millis(500), 2));

@@ -1,4 +1,4 @@
-//! What is kept of a batch until its shard answers, to count and to trace it.
+//! Records the latency and trace of a published batch.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -11,20 +11,20 @@ use tokio::time::Instant;
 
 use meridian_transport::metrics::Metrics;
 
-/// See the module.
+/// The data about a batch that is retained until its shard replies, for metrics and tracing.
 pub struct SentBatch {
     pub stream: StreamId,
     pub events: u32,
     pub bytes: usize,
-    /// How many regions are to have it before its client hears of it.
+    /// Number of regions that must store the batch before it is acknowledged.
     pub regions: u32,
     begun: Instant,
-    /// The batch itself, where events are traced.
+    /// The batch itself, if tracing is enabled.
     traced: Option<Bytes>,
 }
 
 impl SentBatch {
-    /// A valid batch, taken at `begun`.
+    /// Creates the record of a validated batch that was received at `started`.
     pub fn new(
         stream: StreamId,
         info: &BatchInfo,
@@ -42,12 +42,12 @@ impl SentBatch {
         }
     }
 
-    /// The same, to be in so many regions.
+    /// Sets the number of regions that must store the batch.
     pub fn for_regions(self, regions: u32) -> Self {
         Self { regions, ..self }
     }
 
-    /// Shows how long it took until its acknowledgement.
+    /// Records the time from receipt to acknowledgement.
     pub fn acknowledged(&self, ack: &Ack, metrics: &Metrics, traces: Option<&Arc<dyn Traces>>) {
         let took = self.begun.elapsed();
         let is_taken = traces.zip(self.traced.as_ref()).is_some_and(|(traces, batch)| {

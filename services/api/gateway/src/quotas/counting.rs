@@ -1,4 +1,4 @@
-//! Counts what callers use: against their quotas, and for their bills.
+//! Counts callers' usage, for quotas and for billing.
 
 use meridian_shard::Publish;
 use meridian_types::TenantId;
@@ -12,14 +12,15 @@ fn is_tallied(gateway: &Gateway, tenant: TenantId) -> bool {
     gateway.tally().counts(tenant, || gateway.catalog().state().billing().metering().is_some())
 }
 
-/// A batch is handed to its shard: the caller's, or else the node's own. None: it is not metered.
+/// Starts metering a batch that is sent to its shard, for the caller or for the node itself. Returns `None` if the
+/// tenant is not metered.
 pub(crate) fn count_handed(gateway: &Gateway, publish: &Publish, is_callers: bool) -> Option<Handed> {
     let (place, bytes) = ((publish.tenant, publish.stream), publish.batch.len() as u64);
     let caller = if is_callers { gateway.caller() } else { &Caller::Nobody };
     is_tallied(gateway, publish.tenant).then(|| gateway.tally().hand(place, bytes, caller))
 }
 
-/// The caller is given so many bytes of a stream, for so many requests.
+/// Charges the caller for the bytes and requests of a read from a stream.
 pub fn count_read(gateway: &Gateway, place @ (tenant, _): Place, egress_bytes: u64, requests: u64) {
     let payer = gateway.payer(tenant);
     payer.take(Limit::Egress, egress_bytes);

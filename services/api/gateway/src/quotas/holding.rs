@@ -1,4 +1,4 @@
-//! Holds callers back that are over a quota: calls are refused, streams wait.
+//! Throttles callers that are over a quota: unary calls are rejected, and streams wait.
 
 use std::time::Duration;
 
@@ -12,13 +12,14 @@ use crate::gateway::quota_table::account::{Payer, TurnIs};
 use crate::gateway::quota_table::limit::{Limit, PUBLISHING};
 use meridian_transport::call_limits::Call;
 
-/// A call passes that would have to wait for no longer. Else streams, which are let go on the moment that they may, would leave it no chance.
+/// A unary call is admitted if its wait would be at most this long. Otherwise streams, which resume as soon as they
+/// may, would starve it.
 pub(crate) const GRACE: Duration = Duration::from_millis(250);
-/// A publisher that would have to wait longer is told so: clients take long silence for a node that is gone.
+/// A publisher that would have to wait longer gets an error, because clients treat a long silence as a dead node.
 pub const HELD_AT_MOST: Duration = Duration::from_secs(10);
 
 impl Gateway {
-    /// The quotas that hold for what the caller does in a tenant.
+    /// Returns the quotas that apply to the caller in a tenant.
     pub fn payer(&self, tenant: TenantId) -> Payer {
         if tenant == TenantId::SYSTEM || self.acts_for_itself() {
             return self.quota_table().payer(None, None);
@@ -26,12 +27,13 @@ impl Gateway {
         self.quota_table().payer(Some(tenant), self.principal())
     }
 
-    /// What a node reads for itself, as a queue ahead of its workers, is neither limited nor billed: they pay when they get it.
+    /// Returns whether the node acts for itself. Its own reads, such as a queue's prefetch, are neither limited nor
+    /// billed: workers are charged on delivery.
     pub(super) fn acts_for_itself(&self) -> bool {
         matches!(self.caller(), Caller::Nobody)
     }
 
-    /// Lets a call in, or not, that waits for nothing.
+    /// Admits or rejects a call without waiting.
     ///
     /// # Errors
     /// QUOTA_EXCEEDED.
@@ -45,7 +47,7 @@ impl Gateway {
         payer.check(rates, grace)
     }
 
-    /// Refuses a Publish before its message is read, where the caller's name tells enough.
+    /// Rejects a Publish before its message is read, if the principal alone shows that it is over a quota.
     ///
     /// # Errors
     /// QUOTA_EXCEEDED.
@@ -62,10 +64,10 @@ impl Gateway {
         self.quota_table().payer(tenant, Some(principal)).check(PUBLISHING, GRACE)
     }
 
-    /// Waits until the caller may go on in a tenant, if that takes no longer than about `patience`.
+    /// Waits until the caller's quotas in a tenant allow it to continue.
     ///
     /// # Errors
-    /// QUOTA_EXCEEDED, at once. NOT_READY: the node stops.
+    /// QUOTA_EXCEEDED, immediately, if the wait would exceed about `max_wait`. NOT_READY if the node is stopping.
     pub async fn until_turn(
         &self,
         tenant: TenantId,

@@ -1,5 +1,5 @@
-//! Lanes whose next frame is damaged. Most frames are repaired from another copy within a second, so a subscription
-//! waits and reads again before it fails. Pure.
+//! Tracks lanes whose next frame is damaged. Most frames are repaired from another replica or mirror within a second,
+//! so a subscription retries before it fails. Performs no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,46 +7,45 @@ use std::time::Duration;
 use meridian_types::Lane;
 use tokio::time::Instant;
 
-/// How soon a damaged frame is read again.
+/// Delay before a damaged frame is read again.
 const AGAIN_AFTER: Duration = Duration::from_millis(250);
 /// How long a reader waits for a repair. Then it gets an error, and can try another node.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// See the module.
+/// The retry state of each damaged lane of a subscription.
 #[derive(Debug, Default)]
 pub(crate) struct AwaitedRepairs(BTreeMap<Lane, Damage>);
 
 #[derive(Debug)]
 struct Damage {
     since: Instant,
-    /// None: it is being read.
+    /// `None` while a retry is in progress.
     again: Option<Instant>,
 }
 
 impl AwaitedRepairs {
-    /// A read found damage. False: the reader has waited long enough.
+    /// Records that a read hit damage and schedules a retry. Returns `false` once `REPAIR_TIMEOUT` has passed.
     pub fn met(&mut self, lane: Lane, now: Instant) -> bool {
         let damage = self.0.entry(lane).or_insert(Damage { since: now, again: None });
         damage.again = Some(now + AGAIN_AFTER);
         now.saturating_duration_since(damage.since) < PATIENCE
     }
 
-    /// The lane's frame was read.
+    /// Forgets a lane's damage after a successful read.
     pub fn whole(&mut self, lane: Lane) {
         self.0.remove(&lane);
     }
 
-    /// Whether a lane waits for its next try.
+    /// Returns whether `lane` has a retry scheduled.
     pub fn waits(&self, lane: Lane) -> bool {
         self.0.get(&lane).is_some_and(|damage| damage.again.is_some())
     }
 
-    /// The time of the next try.
     pub fn next_at(&self) -> Option<Instant> {
         self.0.values().filter_map(|damage| damage.again).min()
     }
 
-    /// The lanes whose next try is due.
+    /// Returns the lanes whose retry is due and marks them as in progress.
     pub fn due(&mut self, now: Instant) -> Vec<Lane> {
         let mut due = Vec::new();
         for (lane, damage) in &mut self.0 {

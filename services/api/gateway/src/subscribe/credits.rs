@@ -1,4 +1,4 @@
-//! How a reader says that it takes more.
+//! Receives the flow-control credit of a subscriber.
 
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::Status;
@@ -6,19 +6,20 @@ use v1::subscribe_request::Request as In;
 
 use meridian_transport::request_messages::RequestStream;
 
-/// See the module.
+/// The source of a subscription's flow-control credit.
 pub(crate) enum Credits {
-    /// It gives credit while it reads.
+    /// The reader grants credit on its request stream.
     Given(Box<RequestStream<v1::SubscribeRequest>>),
-    /// It cannot say anything more, as browsers cannot: so many bytes are under way at once, and more once they were taken.
+    /// The reader cannot send further requests (a browser, for example). Up to this many bytes are in flight, and
+    /// credit is refunded as they are consumed.
     AsTaken(i64),
 }
 
 impl Credits {
-    /// The next credit in bytes; none: the reader has closed its side. Cancel safe.
+    /// Returns the next credit in bytes, or `None` if the reader has closed its request stream. Cancel safe.
     ///
     /// # Errors
-    /// It says something else.
+    /// Fails if the next message is unreadable or is not a credit.
     pub async fn next(&mut self) -> Result<Option<u64>, ApiError> {
         let Self::Given(requests) = self else { return std::future::pending().await };
         match requests.message().await {
@@ -35,7 +36,7 @@ impl Credits {
     }
 }
 
-/// The error for a request that cannot be read.
+/// Converts a failure to read a request into an API error.
 pub(crate) fn unreadable(status: &Status) -> ApiError {
     ApiError::from_status(status).unwrap_or_else(|| ApiError::new(Reason::InvalidArgument, status.message()))
 }

@@ -1,4 +1,4 @@
-//! The batches that are on their way to a subscriber: how old their events are once they are sent, and who traces them.
+//! Records end-to-end latency and traces for the batches sent to a subscriber.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -18,12 +18,12 @@ pub fn count_delivered(gateway: &Gateway, stream: StreamId, events: u64, bytes: 
     gateway.stream_counts().of(stream).delivered(events, bytes);
 }
 
-/// Batches of one lane, read together.
+/// Tracks the batches from one read of a lane until they are sent.
 pub(crate) struct Delivered {
     lane: Lane,
-    /// Older events are left out.
+    /// Events older than this are filtered out.
     not_before: Option<Timestamp>,
-    /// Who traces, and since when these batches are under way.
+    /// The tracer and the time at which delivery of these batches started.
     traces: Option<(Arc<dyn Traces>, SystemTime)>,
     batches: Vec<Batch>,
 }
@@ -33,25 +33,25 @@ struct Batch {
     base: Offset,
     from: Offset,
     events: u32,
-    /// Where events are traced.
+    /// The encoded batch. Retained only if tracing is enabled.
     bytes: Option<Bytes>,
 }
 
 impl Delivered {
-    /// None yet.
     pub fn new(lane: Lane, not_before: Option<Timestamp>, traces: Option<&Arc<dyn Traces>>) -> Self {
         let traces = traces.map(|traces| (traces.clone(), SystemTime::now()));
         Self { lane, not_before, traces, batches: Vec::new() }
     }
 
-    /// One that is given from an offset on.
+    /// Adds a batch that is delivered starting at offset `from`.
     pub fn add(&mut self, batch: &LaneBatch, from: Offset) {
         let bytes = self.traces.as_ref().map(|_| batch.batch.clone());
         let (hlc, base, events) = (Hlc(batch.hlc), batch.base, batch.events);
         self.batches.push(Batch { hlc, base, from, events, bytes });
     }
 
-    /// They are sent. What was published before the subscriber came is no measure of how long events take.
+    /// Records that the batches were sent. Batches published before `subscribed_at` are excluded from the latency
+    /// metric.
     pub fn sent(self, came: Timestamp, clock: &dyn Clock, metrics: &Metrics) {
         let now = clock.now();
         for Batch { hlc, base, from, events, bytes } in self.batches {
@@ -107,7 +107,7 @@ mod tests {
         }
     }
 
-    /// How many were observed, and how many seconds in all.
+    /// Returns the count and the sum, in seconds, of the end-to-end latency histogram.
     fn observed(metrics: &Metrics) -> (String, String) {
         let text = metrics.encode();
         let value = |name: &str| {

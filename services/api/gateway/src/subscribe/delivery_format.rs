@@ -1,5 +1,5 @@
-//! Makes responses of stored batches, in the reader's format: the batch as it is, several smaller ones, or single
-//! events; without those that the reader does not get. Pure.
+//! Converts stored batches into responses in the reader's format: the unchanged batch, several smaller batches, or
+//! individual events. Filtered events are omitted. Performs no I/O.
 
 use std::iter::Peekable;
 
@@ -17,15 +17,15 @@ use crate::subscribe::newest_by_key::{NewestByKey, StoredAt};
 use crate::subscribe::time_filter::TimeFilter;
 use meridian_reads::lane_read::LaneBatch;
 
-/// The default limit of gRPC clients.
+/// The default message size limit of gRPC clients.
 const DEFAULT_MESSAGE: u64 = 4 << 20;
-/// Large enough for every cursor, and every event of a stream that takes no larger ones than usual.
+/// Large enough for any cursor, and for any event of a stream with the default event size limit.
 const LEAST_MESSAGE: u64 = 2 << 20;
-/// What a response has besides its batch, rounded up.
+/// Upper bound on the size of a response, excluding its batch.
 pub(crate) const ANSWER_OVERHEAD: usize = 96;
-/// Events of one response, in bytes.
+/// Maximum total size of the events in one response, unless a single event is larger.
 const EVENTS_TOGETHER: usize = 60 * 1024;
-/// Counted for each event besides its size, so that none is free.
+/// Added to each event's size, so that an empty event still costs credit.
 const EVENT_PREFIX: usize = 4;
 
 /// The format that a reader asked for.
@@ -44,10 +44,10 @@ pub(crate) struct Part {
 }
 
 impl DeliveryFormat {
-    /// The format of a request.
+    /// Reads the format from a subscribe request.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT.
+    /// INVALID_ARGUMENT if the format is unknown or the message limit is too small.
     pub fn of(start: &v1::SubscribeStart) -> Result<Self, ApiError> {
         let refused = |message: String| ApiError::new(Reason::InvalidArgument, message);
         let format = Format::try_from(start.format).map_err(|_| {
@@ -70,29 +70,29 @@ impl DeliveryFormat {
         let message_bytes = usize::try_from(message_bytes).unwrap_or(usize::MAX);
         let as_events = format == Format::Events;
         let time = match start.from {
-            // For single events the start time is also the earliest time.
+            // For individual events, the start time also acts as the time filter.
             Some(From::TimeMs(time)) if as_events => start.not_before_ms.or(Some(time)),
             _ => start.not_before_ms,
         };
         Ok(Self { message_bytes, as_events, time_filter: TimeFilter(time.map(Timestamp)) })
     }
 
-    /// The filter by time.
     pub fn time_filter(&self) -> TimeFilter {
         self.time_filter
     }
 
-    /// Older events are left out, where it gets single ones.
+    /// Returns the timestamp below which events are omitted, if the reader receives individual events.
     pub fn earliest(&self) -> Option<Timestamp> {
         self.time_filter.0.filter(|_| self.as_events)
     }
 
-    /// Whether it gets single events.
+    /// Returns whether the reader receives individual events instead of batches.
     pub fn is_events(&self) -> bool {
         self.as_events
     }
 
-    /// Which answers others get that are the same as its own; none: it is sent single events from a time on, as hardly anybody else is.
+    /// Returns the form in which responses can be shared with other subscribers. `None` for time-filtered events, which
+    /// hardly any other reader would share.
     pub fn form(&self) -> Option<Form> {
         match self.earliest() {
             Some(_) => None,
@@ -101,12 +101,12 @@ impl DeliveryFormat {
         }
     }
 
-    /// Whether a batch is sent as it is.
+    /// Returns whether `batch` can be sent unchanged.
     pub fn takes_whole(&self, batch: &LaneBatch) -> bool {
         !self.as_events && batch.batch.len().saturating_add(ANSWER_OVERHEAD) <= self.message_bytes
     }
 
-    /// The most memory that splitting a batch needs besides the batch.
+    /// Returns an upper bound on the extra memory needed to split `batch`, in bytes.
     pub fn room_for_parts(&self, batch: &LaneBatch) -> u64 {
         let codec = BatchView::new(&batch.batch).ok().and_then(|view| view.codec());
         let records = if codec == Some(Codec::None) { 0 } else { BATCH_BYTES };
@@ -118,10 +118,10 @@ impl DeliveryFormat {
         if self.as_events { 0 } else { self.message_bytes.min(BATCH_BYTES) }
     }
 
-    /// Splits a batch, from an offset on.
+    /// Splits a batch into responses, starting at offset `first`.
     ///
     /// # Errors
-    /// The batch is damaged.
+    /// Fails if the batch is damaged.
     pub fn parts(self, lane: Lane, batch: LaneBatch, first: Offset) -> Result<Parts, BatchError> {
         let epoch = BatchView::new(&batch.batch)?.partition_leader_epoch();
         let mut records = decode(batch.batch, &Limits::STORED)?;
@@ -142,7 +142,7 @@ impl DeliveryFormat {
     }
 }
 
-/// The response for a batch as it is.
+/// Builds the response for an unchanged batch.
 pub(crate) fn whole(lane: Lane, batch: LaneBatch, first: Offset) -> Part {
     let credit = batch.batch.len() as u64;
     let batch = v1::Batch {
@@ -156,13 +156,13 @@ pub(crate) fn whole(lane: Lane, batch: LaneBatch, first: Offset) -> Part {
     Part { response: Out::Batch(batch), credit }
 }
 
-/// The response for offsets `[first, next)` without wanted events.
+/// Builds the response for offsets `[first, next)`, which contain no events for the reader.
 pub(crate) fn skipped(lane: Lane, first: Offset, next: Offset) -> Part {
     let skipped = v1::Skipped { lane: Some(lane.into()), first: first.0, next: next.0 };
     Part { response: Out::Skipped(skipped), credit: 0 }
 }
 
-/// The rest of a batch that is being split.
+/// Iterator over the responses into which a batch is split.
 pub(crate) struct Parts {
     format: DeliveryFormat,
     lane: Lane,
@@ -174,10 +174,10 @@ pub(crate) struct Parts {
     records: Peekable<Records>,
 }
 
-/// Which events of a batch the reader does not get.
+/// The events of a batch that the reader does not receive.
 struct LeftOut {
     first: Offset,
-    /// From the first on; empty: it gets all.
+    /// One flag per event, starting at `first`. Empty if nothing is omitted.
     events: Vec<bool>,
 }
 
@@ -188,10 +188,10 @@ impl LeftOut {
 }
 
 impl Parts {
-    /// Leaves out what a reader of the latest by key does not get. Before the first part is taken.
+    /// Omits the events that a latest-by-key reader must not receive. Must be called before iterating.
     ///
     /// # Errors
-    /// There are too many keys.
+    /// Fails if there are too many keys.
     pub fn sift(&mut self, newest: &mut NewestByKey) -> Result<(), ApiError> {
         let mut left_out = Vec::with_capacity(self.records.len());
         for record in self.records.clone() {
@@ -203,18 +203,18 @@ impl Parts {
         Ok(())
     }
 
-    /// Whether the reader gets all events.
+    /// Returns whether no event is omitted.
     pub fn are_all_given(&self) -> bool {
         self.left_out.events.is_empty()
     }
 
-    /// How many it gets.
+    /// Returns the number of events that are not omitted.
     pub fn given(&self) -> u64 {
         let left_out = self.left_out.events.iter().filter(|is_left_out| **is_left_out).count();
         (self.records.len() - left_out) as u64
     }
 
-    /// Passes those that come next and are left out.
+    /// Consumes the next run of omitted events and returns a `Skipped` response for it.
     fn pass(&mut self) -> Option<Part> {
         let first = self.records.peek()?.offset;
         let mut next = first;
@@ -224,13 +224,13 @@ impl Parts {
         (next > first).then(|| skipped(self.lane, first, next))
     }
 
-    /// The memory that they need besides the batch.
+    /// Returns the memory needed in addition to the batch itself.
     pub fn bytes(&self) -> u64 {
         let records = if self.info.codec == Codec::None { 0 } else { self.info.uncompressed_bytes };
         (records + self.format.part_bytes()) as u64
     }
 
-    /// The next smaller batch. Events keep their producer sequences.
+    /// Builds the next smaller batch. Events keep their producer sequences.
     fn batch(&mut self) -> Option<Result<Part, BatchError>> {
         let Record { offset: first, event } = self.records.next()?;
         let batch_bytes = self.format.message_bytes - ANSWER_OVERHEAD;
@@ -244,7 +244,8 @@ impl Parts {
             builder =
                 builder.with_producer(Producer { sequence: producer.sequence.plus(before), ..producer });
         }
-        // An event that no message has room for goes alone: the reader may take it all the same, and else is told its size by gRPC.
+        // An event larger than the message limit is sent alone. The reader either accepts it or gets a gRPC error that
+        // states its size.
         if let Err(error) = builder.push(&event) {
             return Some(Err(error));
         }

@@ -1,4 +1,4 @@
-//! Stored batches in, answers out: the same events in each shape.
+//! Tests that every delivery format yields the same events as the stored batch.
 
 use bytes::Bytes;
 use meridian_batch::{Event, Header, Sequence, validate};
@@ -171,7 +171,7 @@ fn events_older_than_wanted_are_left_out_also_of_the_batch_where_the_time_begins
     let both = v1::SubscribeStart { not_before_ms: Some(time + 98), ..from_time.clone() };
     assert_eq!(offsets(both, 0), [0, 1]);
     assert_eq!(offsets(v1::SubscribeStart::default(), 0).len(), 1000, "without a time all come");
-    // Who gets batches sifts them, and is told of whole ones only if it asked for that.
+    // A batch reader filters events itself. Whole batches are skipped only if it sets `not_before_ms`.
     let as_batches = |start: &v1::SubscribeStart| DeliveryFormat::of(start).unwrap().time_filter();
     assert_eq!(as_batches(&from_time), TimeFilter(None));
     let asked = v1::SubscribeStart { not_before_ms: Some(time), ..from_time };
@@ -182,7 +182,7 @@ fn events_older_than_wanted_are_left_out_also_of_the_batch_where_the_time_begins
 fn what_is_left_out_is_skipped_and_the_rest_stays_in_its_place() {
     let run = run(100, 10, Codec::Lz4);
     let start = v1::SubscribeStart { latest_by_key: true, ..Default::default() };
-    // Newer events of some keys are known.
+    // These events are superseded by newer ones with the same key.
     let old = [0, 4, 6, 8, 98];
     let sifted = |format, first: u32| {
         let mut newest = NewestByKey::of(&start, &ByteBudget::new(1 << 20)).unwrap().unwrap();

@@ -1,8 +1,10 @@
-//! Decides which batches a subscription may deliver, so that each key's events from one region keep their order across lanes. Pure.
+//! Decides which batches a subscription may deliver, so that each key's events from one region keep their order across
+//! lanes. Performs no I/O.
 //!
-//! A key changes lanes when partitions are added, and when its region is restored. Its partition is its hash modulo the partition count, so
-//! it stays within one *family*: the region's lanes whose partitions are congruent modulo the greatest common divisor of all counts. A
-//! family is delivered by incarnation, and then by HLC. Families of one lane are not tracked.
+//! A key changes lanes when partitions are added and when its region is restored. Its partition is its hash modulo the
+//! partition count, so it stays within one *family*: the region's lanes whose partitions are congruent modulo the
+//! greatest common divisor of all counts. A family is delivered by incarnation, then by HLC. Families of one lane are
+//! not tracked.
 
 use std::collections::BTreeMap;
 
@@ -10,31 +12,33 @@ use meridian_types::{Hlc, Lane, Origin, Partition, RegionId, StreamId, Timestamp
 
 use meridian_reads::lane_read::LaneBatch;
 
-/// How long after a growth a publisher may still use the old partition count: twice Kafka's default `metadata.max.age.ms`.
+/// How long a publisher may keep using the old partition count after an increase: twice Kafka's default
+/// `metadata.max.age.ms`.
 const STALE_PUBLISHER_MS: u64 = 10 * 60 * 1000;
 /// The catalog keeps only this many earlier partition counts.
 const KEPT_GROWTHS: usize = 16;
 
-/// What is known about a lane's next batch.
+/// The state of a lane's next undelivered batch.
 #[derive(Clone, Copy, Debug, Default)]
 struct Head {
-    /// Lower bound of its HLC; exact if it is held back.
+    /// Lower bound of the batch's HLC. Exact if the batch is held back.
     hlc: Hlc,
-    /// It was read, but not delivered.
+    /// Whether the batch was read but not delivered.
     is_held: bool,
 }
 
 type Family = BTreeMap<Lane, Head>;
 
-/// See the module.
+/// Orders the batches of lanes that may share keys.
 ///
-/// Methods take `unread`, which returns a lower bound for the HLC of a lane's undelivered batches, or none if there are none to wait for.
+/// Methods take an `unread` callback, which returns a lower bound for the HLC of a lane's undelivered batches, or
+/// `None` if there are none to wait for.
 #[derive(Debug, Default)]
 pub(crate) struct LaneMerge {
     partitions: u32,
     origins: usize,
     modulus: u32,
-    /// The first partition that the last growth added; none: the stream never grew.
+    /// The first partition added by the last increase. `None` if no partitions were ever added.
     first_added: Option<u32>,
     families: BTreeMap<(RegionId, u32), Family>,
     /// Later batches of an origin use the current partition count, so no lane of that origin waits for them.
@@ -67,7 +71,7 @@ impl LaneMerge {
         }
     }
 
-    /// The partition count that was last followed.
+    /// Returns the partition count last passed to `update_lanes`.
     pub fn partitions(&self) -> u32 {
         self.partitions
     }
@@ -80,17 +84,18 @@ impl LaneMerge {
         self.families.get(&self.key(lane))?.get(&lane).copied()
     }
 
-    /// The number of lanes in a lane's family; 0: it is not merged.
+    /// Returns the number of lanes in a lane's family, or 0 if the lane is not merged.
     pub fn family_size(&self, lane: Lane) -> usize {
         self.families.get(&self.key(lane)).map_or(0, Family::len)
     }
 
-    /// Whether the last growth added this lane's partition.
+    /// Returns whether the last partition increase added this lane's partition.
     pub fn is_added(&self, lane: Lane) -> bool {
         self.first_added.is_some_and(|first| lane.partition.0 >= first)
     }
 
-    /// Notes the HLC of any batch of a lane. In an added partition, it shows that the origin knew of the growth by then.
+    /// Records the HLC of any batch of a lane. A batch in an added partition proves that the origin knew of the
+    /// increase by then.
     pub fn note_stored(&mut self, lane: Lane, hlc: Hlc) {
         if self.is_added(lane) {
             let horizon = Hlc::at(Timestamp(hlc.time().0 + STALE_PUBLISHER_MS));
@@ -99,12 +104,12 @@ impl LaneMerge {
         }
     }
 
-    /// Whether it is known when an origin's lanes stop waiting for each other.
+    /// Returns whether the HLC after which an origin's lanes stop waiting for each other is known.
     pub fn has_horizon(&self, origin: Origin) -> bool {
         self.horizons.contains_key(&origin)
     }
 
-    /// The position before which a lane's batches may be delivered; none: all may.
+    /// Returns the position before which a lane's batches may be delivered, or `None` if there is no limit.
     pub fn barrier(&self, lane: Lane, unread: impl Fn(Lane) -> Option<Hlc>) -> Option<(Hlc, Partition)> {
         let family = self.families.get(&self.key(lane))?;
         let horizon = self.horizons.get(&lane.origin).copied().unwrap_or(Hlc(u64::MAX));
@@ -126,13 +131,14 @@ impl LaneMerge {
         self.head(lane).filter(|head| head.is_held).map(|head| head.hlc)
     }
 
-    /// Whether that batch must still wait, so that reading the lane is pointless.
+    /// Returns whether the lane's held-back batch must still wait, in which case reading the lane is pointless.
     pub fn must_wait(&self, lane: Lane, unread: impl Fn(Lane) -> Option<Hlc>) -> bool {
         let Some(head) = self.head(lane).filter(|head| head.is_held) else { return false };
         self.barrier(lane, unread).is_some_and(|barrier| (head.hlc, lane.partition) >= barrier)
     }
 
-    /// How many of a lane's next batches are delivered now: up to `max_bytes`, but that never stops the first. The rest is held back.
+    /// Returns how many of `batches` can be delivered now, and holds back the rest. `max_bytes` limits the total but
+    /// never blocks the first batch.
     pub fn release(
         &mut self,
         lane: Lane,
@@ -162,14 +168,13 @@ impl LaneMerge {
         released
     }
 
-    /// The held lane of a lane's family that goes first.
+    /// Returns the held-back lane that is delivered next in `lane`'s family.
     pub fn first_held(&self, lane: Lane) -> Option<Lane> {
         let held = self.families.get(&self.key(lane))?.iter().filter(|(_, head)| head.is_held);
         let first = held.min_by_key(|(lane, head)| (lane.origin.incarnation, head.hlc, lane.partition));
         first.map(|(lane, _)| *lane)
     }
 
-    /// All lanes that are held back.
     pub fn held(&self) -> impl Iterator<Item = Lane> + '_ {
         self.families.values().flatten().filter(|(_, head)| head.is_held).map(|(lane, _)| *lane)
     }

@@ -1,4 +1,4 @@
-//! Which lanes wait for which.
+//! Tests when `LaneMerge` holds a lane back for another lane.
 
 use bytes::Bytes;
 use meridian_types::{Incarnation, Offset};

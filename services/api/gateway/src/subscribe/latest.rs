@@ -1,6 +1,6 @@
-//! Latest: a cursor behind everything that this region acknowledged before the call, on whichever node.
+//! Computes a cursor after every event that any node of this region acknowledged before the call.
 //!
-//! Other regions acknowledge the events of their own lanes, so those end where this region holds them.
+//! Other regions acknowledge the events of their own lanes, so those lanes end where the local mirror ends.
 
 use std::collections::BTreeSet;
 
@@ -10,24 +10,24 @@ use meridian_wire::ApiError;
 
 use crate::gateway::Gateway;
 
-/// Where a stream ends now.
+/// Returns a cursor at the current end of a stream.
 ///
 /// # Errors
-/// NOT_LEADER: a shard has no leader that a majority confirms. SHARD_UNREACHABLE: nobody in reach has a copy.
+/// NOT_LEADER if a shard has no leader confirmed by a majority. SHARD_UNREACHABLE if no replica is reachable.
 pub async fn latest(gateway: &Gateway, row: &StreamRow) -> Result<Cursor, ApiError> {
     Ok(latest_and_open(gateway, row).await?.0)
 }
 
-/// The same, and where open transactions hold up its readers.
+/// Like [`Gateway::latest_cursor`], but also returns the offsets at which open transactions block readers.
 ///
 /// # Errors
-/// As [`Gateway::latest`].
+/// Same as [`Gateway::latest_cursor`].
 pub(crate) async fn latest_and_open(
     gateway: &Gateway,
     row: &StreamRow,
 ) -> Result<(Cursor, Vec<(Lane, Offset)>), ApiError> {
     let home = gateway.host().home();
-    // All of them: that the stream has more partitions by now may be known elsewhere, and not here.
+    // Query every shard of this region, because other nodes may know of added partitions that this node does not.
     let state = gateway.catalog().state();
     let now = state.region(home.region).into_iter().flat_map(|region| region.shards_of(home));
     let (own, held): (BTreeSet<ShardId>, BTreeSet<ShardId>) = gateway

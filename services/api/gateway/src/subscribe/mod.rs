@@ -1,7 +1,8 @@
-//! Subscriptions: all lanes of a stream, from whichever nodes of the region hold them, or else from another region, at the reader's pace.
+//! Subscriptions, which deliver all lanes of a stream at the reader's pace from any node of this region, or failing
+//! that from another region.
 //!
-//! Flows in: where a reader starts, and its credit. Flows out: batches or events in order, and cursors to go on from. Must never
-//! skip an offset, or move a cursor past what was sent.
+//! Batches or events are sent in order, with cursors to resume from. A subscription never skips an offset and never
+//! moves a cursor past what it has sent.
 
 pub(crate) mod awaited_repairs;
 pub(crate) mod credits;

@@ -1,11 +1,11 @@
-//! Which events a reader gets that wants only the latest of each key. Pure.
+//! Selects the events for a reader that wants only the latest event of each key. Performs no I/O.
 //!
-//! Flows in: first what the region holds that the reader has not read, then the same again and all that comes. Flows out: whether
-//! the reader gets it. Must never give an event behind a newer one of its key: so whoever applies what it gets, in order, ends with
-//! the latest of each key, however late lanes arrive.
+//! The reader's unread events are indexed first, then read again and filtered, together with all new ones. An event is
+//! never delivered after a newer event with the same key. A reader that applies events in order therefore ends with the
+//! latest value of each key, however late lanes arrive.
 //!
-//! A reader that comes back may have read a newer event of a key than one that is late. So what it has read is noted too, as far as it
-//! was stored after that one: mostly the last seconds.
+//! A resuming reader may already have a newer event for the key of a late one. So the events it has read are indexed
+//! too, back to the time of the late event, which is usually a few seconds.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -21,15 +21,16 @@ use v1::subscribe_start::From;
 use meridian_reads::lane_read::{LaneBatch, damaged};
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 
-/// Memory for a key: 16 bytes of its hash and 24 of a place, in a tree whose nodes are two thirds full.
+/// Memory per key: a 16-byte hash and a 24-byte position, in a tree whose nodes are two thirds full.
 const KEY_BYTES: u64 = 80;
-/// The first memory that is taken, and the most at once: it doubles, so that many readers of small streams take little.
+/// The smallest and largest single reservation. Reservations double, so that many readers of small streams use little
+/// memory.
 const STEPS: (u64, u64) = (16 << 10, 1 << 20);
-/// What was read is noted from so much earlier than the late event, at least: the next one is late as well.
+/// Minimum time to index before a late event, since the next event is likely to be late too.
 const FURTHER_BACK: Duration = Duration::from_secs(10);
 
-/// When and where an event was stored. The greater is the newer: by the bus's own time, and where two regions or partitions wrote at
-/// the same, by place, so that all nodes say the same.
+/// When and where an event was stored. Greater means newer. Ordered by HLC, with ties broken by origin, partition and
+/// offset so that all nodes agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct StoredAt {
     hlc: Hlc,
@@ -39,34 +40,34 @@ pub(crate) struct StoredAt {
 }
 
 impl StoredAt {
-    /// Of an event in a batch of that hlc.
+    /// Returns the position of an event in a batch stored at `hlc`.
     pub fn new(hlc: u64, lane: Lane, offset: Offset) -> Self {
         Self { hlc: Hlc(hlc), origin: lane.origin, partition: lane.partition, offset }
     }
 }
 
-/// See the module.
+/// Index of the newest known event of each key.
 #[derive(Debug)]
 pub(crate) struct NewestByKey {
-    /// By a hash of the key that is long enough to stand for it.
+    /// Keyed by a 128-bit hash, which is long enough to stand in for the key.
     newest: BTreeMap<u128, StoredAt>,
-    /// Random, so that nobody can choose two keys with the same hash.
+    /// Randomly seeded, so that a publisher cannot craft colliding keys.
     hashes: [RandomState; 2],
-    /// The reader has nothing yet that could be deleted.
+    /// Whether the reader starts with no state, so that existing tombstones have nothing to delete.
     begins_empty: bool,
-    /// Of what the reader had when it began, all is noted that was stored at this time or later. None: nothing is.
+    /// Events before the start cursor are indexed if they were stored at or after this HLC. `None` if none are indexed.
     since: Option<Hlc>,
     budget: Arc<ByteBudget>,
-    /// The permits for `bytes` of it.
+    /// The permits that cover `reserved_bytes`.
     room: Vec<BytePermit>,
     bytes: u64,
 }
 
 impl NewestByKey {
-    /// For a reader that asks for it; none: it wants all events. `budget` is that of all such readers.
+    /// Creates the index if the request sets `latest_by_key`. All such readers share `budget`.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT: it wants only a part of the events.
+    /// INVALID_ARGUMENT if the request covers only part of the stream.
     pub fn of(start: &v1::SubscribeStart, budget: &Arc<ByteBudget>) -> Result<Option<Self>, ApiError> {
         if !start.latest_by_key {
             return Ok(None);
@@ -91,26 +92,27 @@ impl NewestByKey {
         Self { newest: BTreeMap::new(), hashes, begins_empty, since, budget, room: Vec::new(), bytes: 0 }
     }
 
-    /// Since when what the reader had must be noted, before an event of this time can be judged; none: it is.
+    /// Returns the HLC back to which already read events must be indexed before an event at `hlc` can be evaluated, or
+    /// `None` if enough are indexed.
     pub fn lacks(&self, hlc: Hlc) -> Option<Hlc> {
         if self.since.is_some_and(|since| since <= hlc) {
             return None;
         }
-        // Each time twice as far, for lanes that are late arrive in order.
+        // Double the lookback each time, because late lanes arrive in order.
         let late = self.since.map_or(0, |since| since.time().0 - hlc.time().0);
         let further = late.max(FURTHER_BACK.as_millis() as u64);
         Some(Hlc::at(Timestamp(hlc.time().0.saturating_sub(further))))
     }
 
-    /// What the reader had is noted, as far as it was stored at this time or later.
+    /// Records that already read events are indexed back to `since`.
     pub fn is_noted_since(&mut self, since: Hlc) {
         self.since = Some(since);
     }
 
-    /// Notes the events of a batch that the region holds.
+    /// Indexes the keys of a stored batch.
     ///
     /// # Errors
-    /// DAMAGED, or there are too many keys.
+    /// Fails if the batch is damaged or there are too many keys.
     pub fn note(&mut self, lane: Lane, batch: LaneBatch) -> Result<(), ApiError> {
         let records = decode(batch.batch, &Limits::STORED);
         for record in records.map_err(|error| damaged(lane, batch.base, &error))? {
@@ -121,21 +123,21 @@ impl NewestByKey {
         Ok(())
     }
 
-    /// Whether the reader gets the next event of a lane.
+    /// Returns whether the reader should receive this event.
     ///
     /// # Errors
-    /// There are too many keys.
+    /// Fails if there are too many keys.
     pub fn gives(&mut self, event: &Event, at: StoredAt) -> Result<bool, ApiError> {
         let Some(key) = &event.key else { return Ok(true) };
         Ok(match self.weigh(key, at)? {
             Ordering::Less => false,
-            // It was held already when reading began.
+            // The event was already stored when the subscription started.
             Ordering::Equal => event.value.is_some() || !self.begins_empty,
             Ordering::Greater => true,
         })
     }
 
-    /// Compares an event with the newest of its key that was known, and notes it if it is newer.
+    /// Compares an event with the newest known event of its key, and records it if it is newer.
     fn weigh(&mut self, key: &[u8], at: StoredAt) -> Result<Ordering, ApiError> {
         let [high, low] = self.hashes.each_ref().map(|hash| u128::from(hash.hash_one(key)));
         let key = high << 64 | low;
@@ -149,7 +151,7 @@ impl NewestByKey {
         Ok(Ordering::Greater)
     }
 
-    /// Takes memory for one more key, if there is none left.
+    /// Reserves more memory if another key would not fit.
     fn make_room(&mut self) -> Result<(), ApiError> {
         let keys = self.newest.len() as u64;
         if (keys + 1) * KEY_BYTES <= self.bytes {
@@ -167,7 +169,7 @@ impl NewestByKey {
              each, and the limit for all readers on this node is {limit} bytes. Raise \
              limits.latest_by_key_bytes, or read without latest_by_key"
         );
-        // Not OVERLOADED: who tries again would have all events read again, and mostly in vain.
+        // Not OVERLOADED, because a retry would read all events again and would most likely fail too.
         Err(ApiError::new(Reason::InvalidArgument, message).with("limit_bytes", limit))
     }
 }

@@ -1,4 +1,4 @@
-//! Streams by seed, read with breaks and while they grow, against a map of all their events.
+//! Randomised tests that read growing streams with interruptions and compare the result with a model of all events.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 
-/// A lane as it will be in the end.
+/// The complete contents of a lane.
 struct Log {
     lane: Lane,
     batches: Vec<LaneBatch>,
@@ -22,7 +22,7 @@ impl Log {
         let (mut batches, mut events) = (Vec::new(), Vec::new());
         let mut time = rng.random_range(0..20);
         for _ in 0..rng.random_range(0..8) {
-            // In steps, so that lanes often write at the same time.
+            // Use coarse steps, so that lanes often write at the same time.
             time += rng.random_range(1..5);
             let hlc = Hlc::at(Timestamp(time * 4_000)).0;
             let base = Offset(events.len() as u64);
@@ -43,7 +43,7 @@ impl Log {
     }
 }
 
-/// Two partitions of two regions, whose clocks and links run as they like.
+/// Generates two partitions in each of two regions, with independent clocks.
 fn stream(rng: &mut StdRng) -> Vec<Log> {
     let lanes = [(1, 0), (1, 1), (2, 0), (2, 1)].map(|(region, partition)| Lane {
         stream: StreamId(1),
@@ -53,7 +53,7 @@ fn stream(rng: &mut StdRng) -> Vec<Log> {
     lanes.map(|lane| Log::of(lane, rng)).into()
 }
 
-/// What is left of all events, newest last.
+/// Returns the key-value map after applying all events, oldest first.
 fn map_of_all(logs: &[Log]) -> BTreeMap<Bytes, Bytes> {
     let mut all: Vec<_> = logs.iter().flat_map(|log| &log.events).collect();
     all.sort_by_key(|(at, _)| *at);
@@ -80,7 +80,8 @@ fn who_applies_what_it_gets_ends_with_the_map_of_all_events() {
             (0..logs.len()).filter(|log| read[*log] < logs[*log].events.len()).collect()
         };
         while !unread(&read).is_empty() {
-            // Each time it comes back it finds more, and at least what it has read: that is noted only if it is asked for.
+            // On each resume the region has at least what the reader has read. Those events are indexed only on
+            // demand.
             let mut newest = NewestByKey::new(begins_empty, ByteBudget::new(1 << 20));
             let mut known: BTreeMap<Bytes, StoredAt> = BTreeMap::new();
             let (mut held, mut had) = (Vec::new(), Vec::new());

@@ -1,4 +1,5 @@
-//! Small responses are sent together, to save the wake-ups between two tasks. Those that another reader got are copied, not encoded. Pure.
+//! Packs small responses into one chunk to save wake-ups between tasks. Responses already encoded for another reader
+//! are copied instead of encoded again. Performs no I/O.
 
 use bytes::Bytes;
 use meridian_types::{Lane, Offset};
@@ -10,43 +11,44 @@ use crate::subscribe::delivery_format::ANSWER_OVERHEAD;
 use crate::subscribe::time_filter::Selected;
 use meridian_transport::byte_budget::BytePermit;
 
-/// Responses are sent together up to this size. One may be larger.
+/// Maximum size of a chunk, unless it consists of a single larger response.
 const TOGETHER: usize = 64 * 1024;
 
-/// Responses with their gRPC prefixes, and their permit.
+/// Encoded responses with their gRPC prefixes, and the permit for their memory.
 pub(crate) type Answers = (Bytes, BytePermit);
 
-/// Responses that are being put together, of one lane after the other.
+/// Accumulates encoded responses, one lane after another.
 #[derive(Debug, Default)]
 pub(crate) struct Packing {
     together: Vec<u8>,
     /// The permit of all batches that were not sent yet.
     room: BytePermit,
-    /// How much of it goes with the next responses.
+    /// The part of `permit` that is released with the next chunk.
     done: u64,
-    /// About how many bytes will follow.
+    /// Estimate of the bytes still to be added for the current lane.
     left: usize,
-    /// Skipped offsets that were not put in yet: more may follow them.
+    /// A skipped range that is not encoded yet, because it may still be extended.
     skipped: Option<v1::Skipped>,
-    /// Where the responses begin that others are to get too, if none of them is gone, and their content in bytes.
+    /// The buffer offset and content size of the responses to share with other readers. `None` once any of them has
+    /// been taken.
     begun: Option<(usize, u64)>,
 }
 
 impl Packing {
-    /// Responses of a lane follow, of about so many bytes; `room` is the permit of their batches.
+    /// Starts a lane whose responses total about `bytes`. `permit` covers its batches.
     pub fn begin(&mut self, room: BytePermit, bytes: usize) {
         self.end_skipping(None);
         self.room.join(room);
         self.left = bytes;
     }
 
-    /// All of the lane's responses are in. Batches that none was made of need no permit.
+    /// Finishes a lane, and releases the permit for batches that produced no response.
     pub fn end(&mut self) {
         self.done = self.done.min(self.room.bytes());
         drop(self.room.split(self.room.bytes() - self.done));
     }
 
-    /// Adds a response with so many bytes of content. Gives the ones before it, if all together would be too large.
+    /// Adds a response with `bytes` of content. Returns the previous chunk if the response does not fit in it.
     pub fn add(&mut self, response: Out, bytes: usize) -> Option<Answers> {
         if let Out::Skipped(more) = response {
             match &mut self.skipped {
@@ -71,7 +73,7 @@ impl Packing {
         before
     }
 
-    /// Adds the responses for the first of these batches, as far as another reader has encoded them and they fit.
+    /// Copies the responses for leading batches that another reader has already encoded, as far as they fit.
     pub fn add_shared(&mut self, audience: &Audience, of: (Lane, Form), next: &[Selected]) -> Copied {
         if next.first().and_then(Selected::whole).is_none() {
             return Copied::default();
@@ -87,20 +89,20 @@ impl Packing {
         copied
     }
 
-    /// The responses for a batch follow, which other readers are to get too.
+    /// Marks the start of a batch's responses that will be shared with other readers.
     pub fn begin_to_share(&mut self) {
         self.end_skipping(None);
         self.begun = Some((self.together.len(), 0));
     }
 
-    /// They are all added. If they are all here still, others need not encode them.
+    /// Shares the responses added since `start_sharing`, if they are all still buffered.
     pub fn share(&mut self, audience: &Audience, of: (Lane, Form), batch: (Offset, Offset)) {
         if let Some((at, content)) = self.begun.take() {
             audience.keep(of, batch, &self.together[at..], content);
         }
     }
 
-    /// Puts in what was skipped until now, and keeps what is skipped next.
+    /// Encodes the pending skipped range and replaces it with `next`.
     fn end_skipping(&mut self, next: Option<v1::Skipped>) {
         if let Some(skipped) = std::mem::replace(&mut self.skipped, next) {
             let response = v1::SubscribeResponse { response: Some(Out::Skipped(skipped)) };
@@ -108,12 +110,12 @@ impl Packing {
         }
     }
 
-    /// A batch of so many bytes is now in responses as a whole.
+    /// Records that a batch of `bytes` has been fully packed.
     pub fn is_done_with(&mut self, bytes: u64) {
         self.done += bytes;
     }
 
-    /// The responses since the last call.
+    /// Takes the responses added since the last call.
     pub fn take(&mut self) -> Option<Answers> {
         self.end_skipping(None);
         self.begun = None;
@@ -121,7 +123,7 @@ impl Packing {
             return None;
         }
         let mut together = std::mem::take(&mut self.together);
-        // HTTP/2 may buffer it as it is, and counts its length only.
+        // HTTP/2 may retain this allocation but accounts only for its length.
         if together.capacity() > 2 * together.len() {
             together.shrink_to_fit();
         }

@@ -1,4 +1,4 @@
-//! Many readers of a lane, each at its own pace: whoever encodes a batch, all are given the same.
+//! Tests that readers of a lane receive the same responses regardless of which of them encodes a batch.
 
 use meridian_batch::{BatchBuilder, Codec, Event, stamped};
 use meridian_types::{LogEpoch, Origin, Partition, RegionId, StreamId, Timestamp};
@@ -25,7 +25,7 @@ fn messages(mut framed: Bytes) -> Vec<v1::SubscribeResponse> {
     messages
 }
 
-/// Small batches, and now and then a large one.
+/// Generates mostly small batches with an occasional large one.
 fn lane(rng: &mut StdRng) -> Vec<LaneBatch> {
     let mut batches: Vec<LaneBatch> = Vec::new();
     for hlc in 0..60 {
@@ -51,14 +51,14 @@ fn parts(format: DeliveryFormat, batch: &LaneBatch) -> Vec<Part> {
     format.parts(LANE, batch.clone(), batch.base).unwrap().map(Result::unwrap).collect()
 }
 
-/// What a reader is given.
+/// The responses that a reader receives and the credit they cost.
 #[derive(Debug, PartialEq)]
 struct Given {
     messages: Vec<v1::SubscribeResponse>,
     credit: u64,
 }
 
-/// What it is given if it encodes all of it.
+/// Returns the output of a reader that encodes every batch itself.
 fn alone(format: DeliveryFormat, batches: &[LaneBatch]) -> Given {
     let mut given = Given { messages: Vec::new(), credit: 0 };
     for part in batches.iter().flat_map(|batch| parts(format, batch)) {
@@ -68,7 +68,7 @@ fn alone(format: DeliveryFormat, batches: &[LaneBatch]) -> Given {
     given
 }
 
-/// What it is given as one of an audience, and how many batches it encodes.
+/// Returns the output of a reader that shares responses with others, and how many batches it encoded itself.
 fn among_others(audience: &Audience, format: DeliveryFormat, batches: &[LaneBatch]) -> (Given, usize) {
     let form = format.form().map(|form| (LANE, form));
     let next: Vec<_> = batches.iter().map(|batch| Selected::Sent(batch.clone(), batch.base)).collect();
@@ -124,7 +124,7 @@ fn readers_of_one_form_are_given_what_one_of_them_encoded_and_others_their_own()
                 (all, encoded) = (all + new.len(), encoded + by_itself);
             }
         }
-        // A quarter of the readers encode everything, and all of them what is large.
+        // A quarter of the readers encode everything, and every reader encodes the large batches.
         assert!(3 * encoded < 2 * all, "seed {seed}: {encoded} of {all}");
     }
 }

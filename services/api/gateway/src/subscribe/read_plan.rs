@@ -1,9 +1,9 @@
-//! What a subscription reads next, and from which replica; which events of a read are new; and whether the reader has
-//! caught up. Pure.
+//! Decides which lane a subscription reads next and from which replica, which events of a read are new, and whether the
+//! reader has caught up. Performs no I/O.
 //!
-//! Reads name offsets, so a lane goes on at the same place when its shard's source changes: events that come twice
-//! are dropped, missing ones are waited for, and the reader is told of those that are not kept any more. A shard that no reachable node serves waits, and
-//! until it is served again the reader has not caught up.
+//! Reads are by offset, so a lane continues at the same position when its shard's source changes. Duplicates are
+//! dropped, missing events are awaited, and events that are no longer retained are reported as a gap. The reader has
+//! not caught up while any shard lacks a reachable source.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,29 +14,28 @@ use meridian_types::{Cursor, Hlc, Lane, NodeId, Offset, Origin, Partition, Shard
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::read_source::{ReadSource, choose};
 
-/// The new part of a read.
+/// The part of a read that the reader has not received yet.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct NewBatches {
     /// Batches in order, and the first offset in each that is new.
     pub batches: Vec<(LaneBatch, Offset)>,
-    /// Offsets before them whose events are not kept any more.
+    /// The range before `batches` whose events are no longer retained.
     pub gap: Option<Gap>,
 }
 
-/// Offsets whose events are not kept any more.
+/// A range of offsets whose events are no longer retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Gap {
     pub at: Offset,
     pub next: Offset,
 }
 
-/// The next read.
+/// A lane read that is ready to be issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DueRead {
     pub lane: Lane,
     pub shard: ShardId,
     pub from: Offset,
-    /// Here, or at another node.
     pub source: ReadSource,
 }
 
@@ -47,42 +46,42 @@ pub(crate) struct Moved {
     pub to: ReadSource,
 }
 
-/// A shard with lanes that are read.
+/// The read state of one shard.
 #[derive(Debug)]
 struct Shard {
-    /// The lanes' partitions in ascending order, and the highest end that any replica has shown of each.
+    /// The lanes' partitions in ascending order, each with the highest end offset that any replica has reported.
     lanes: Vec<(Partition, Offset)>,
     source: ReadSource,
-    /// Its leader when the source was last chosen.
+    /// The shard's leader when the source was last chosen.
     leader: Option<NodeId>,
-    /// Nodes that did not serve it when asked.
+    /// Nodes that failed to serve the shard.
     shunned: BTreeSet<NodeId>,
 }
 
-/// See the module.
+/// The cursor, shard sources and read queue of one subscription.
 #[derive(Debug)]
 pub(crate) struct ReadPlan {
     cursor: Cursor,
-    /// A lane that the cursor does not name is read from its first event on, and the reader knows.
+    /// Whether lanes absent from the cursor are expected to start at offset 0, so that a later start is a gap.
     is_from_start: bool,
-    /// The number of each origin's shards, and of its partitions that are read.
+    /// For each origin, its shard count and the number of partitions being read.
     origins: BTreeMap<Origin, (u16, u32)>,
     shards: BTreeMap<ShardId, Shard>,
     /// Shards whose source has not confirmed yet that it serves them.
     waiting: BTreeSet<ShardId>,
-    /// Lanes that may have new events, each once; their shards are all served.
+    /// Queue of lanes that may have new events, without duplicates. All of their shards are served.
     due: VecDeque<Lane>,
     queued: BTreeSet<Lane>,
-    /// Lanes of which the present source has less than another one had.
+    /// Lanes whose current source has fewer events than an earlier source had.
     behind: BTreeSet<Lane>,
-    /// Lanes whose last read met a batch of an open transaction: its offset, and when it was stored.
+    /// Lanes whose last read hit an open transaction, with that batch's offset and HLC.
     blocked: BTreeMap<Lane, (Offset, Hlc)>,
-    /// No other partitions are read; empty: all are.
+    /// The partitions to read. Empty means all.
     only: BTreeSet<Partition>,
 }
 
 impl ReadPlan {
-    /// Begins at a cursor, without lanes.
+    /// Creates a plan that starts at `cursor` and has no lanes yet.
     pub fn new(cursor: Cursor) -> Self {
         Self {
             cursor,
@@ -98,7 +97,7 @@ impl ReadPlan {
         }
     }
 
-    /// Reads these partitions alone; none named: all. To be said before any lane is followed.
+    /// Restricts reading to `partitions`, unless that is empty. Must be called before `add_lanes`.
     pub fn read_only(&mut self, partitions: impl IntoIterator<Item = Partition>) {
         self.only = partitions.into_iter().collect();
     }
@@ -108,17 +107,17 @@ impl ReadPlan {
         &self.cursor
     }
 
-    /// Begins at another cursor.
+    /// Replaces the start cursor.
     pub fn start_at(&mut self, cursor: Cursor) {
         self.cursor = cursor;
     }
 
-    /// Lanes that the cursor does not name begin wherever they do.
+    /// Lets lanes that are absent from the cursor start at any offset without a gap.
     pub fn begin_anywhere(&mut self) {
         self.is_from_start = false;
     }
 
-    /// Adds an origin's lanes up to so many partitions; those that are there stay.
+    /// Adds an origin's lanes for the first `partitions` partitions. Existing lanes are unchanged.
     pub fn follow(&mut self, origin: Origin, shards: u16, partitions: u32) {
         let (_, followed) = self.origins.entry(origin).or_insert((shards, 0));
         let new = *followed..partitions;
@@ -145,7 +144,7 @@ impl ReadPlan {
         self.shards.keys().copied().collect()
     }
 
-    /// The other nodes that are sources.
+    /// Returns the other nodes from which shards are being read.
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         let node = |shard: &Shard| match shard.source {
             ReadSource::At(node) => Some(node),
@@ -163,7 +162,7 @@ impl ReadPlan {
         self.shards.get(&shard).map_or(ReadSource::Nowhere, |shard| shard.source)
     }
 
-    /// The shard of a lane; none: it is not read.
+    /// Returns a lane's shard, or `None` if the plan does not read the lane.
     pub fn shard(&self, lane: Lane) -> Option<ShardId> {
         let (shards, followed) = self.origins.get(&lane.origin)?;
         let is_wanted = self.only.is_empty() || self.only.contains(&lane.partition);
@@ -172,17 +171,18 @@ impl ReadPlan {
         is_followed.then_some(ShardId { origin: lane.origin, no })
     }
 
-    /// Chooses a shard's source; none: it stays. A new one is not read from before [`ReadPlan::served`].
+    /// Chooses a shard's source and returns the change, if any. A new source is not read until [`ReadPlan::on_served`]
+    /// is called.
     pub fn look(&mut self, id: ShardId, holders: &Holders) -> Option<Moved> {
         let shard = self.shards.get_mut(&id)?;
         if shard.leader != holders.leader {
             shard.leader = holders.leader;
-            // A new leader may serve it by now.
+            // A previously excluded node may serve the shard now that it is the leader.
             shard.shunned.retain(|node| Some(*node) != holders.leader);
         }
         let to = choose(shard.source, holders, &shard.shunned);
         if to == ReadSource::Nowhere {
-            // Next time all are tried again.
+            // Try every node again next time.
             shard.shunned.clear();
         }
         let from = std::mem::replace(&mut shard.source, to);
@@ -192,7 +192,7 @@ impl ReadPlan {
         })
     }
 
-    /// A source serves a shard; any of its lanes may have new events.
+    /// Records that `source` serves a shard, and queues all of the shard's lanes.
     pub fn served(&mut self, id: ShardId, by: ReadSource) {
         let Some(shard) = self.shards.get(&id).filter(|shard| shard.source == by) else { return };
         self.waiting.remove(&id);
@@ -202,7 +202,7 @@ impl ReadPlan {
         }
     }
 
-    /// A lane has new events at a source.
+    /// Queues a lane that has new events, if `source` is its current source.
     pub fn grown(&mut self, lane: Lane, at: ReadSource) {
         if let Some(shard) = self.shard(lane)
             && self.source_of(shard) == at
@@ -212,7 +212,7 @@ impl ReadPlan {
         }
     }
 
-    /// A node does not serve a shard, or no longer.
+    /// Records that `node` does not serve a shard.
     pub fn left(&mut self, id: ShardId, node: NodeId) {
         let Some(shard) = self.shards.get_mut(&id) else { return };
         shard.shunned.insert(node);
@@ -222,7 +222,7 @@ impl ReadPlan {
         }
     }
 
-    /// A node is unreachable.
+    /// Abandons an unreachable node as the source of all its shards.
     pub fn lost(&mut self, node: NodeId) {
         for id in self.shards() {
             if self.source_of(id) == ReadSource::At(node) {
@@ -253,12 +253,11 @@ impl ReadPlan {
         !self.due.is_empty()
     }
 
-    /// How many lanes there are to read.
     pub fn due(&self) -> usize {
         self.due.len()
     }
 
-    /// The next read. Lanes take turns.
+    /// Returns the next read, taking lanes in round-robin order.
     pub fn next(&mut self) -> Option<DueRead> {
         let lane = self.due.pop_front()?;
         self.queued.remove(&lane);
@@ -267,13 +266,13 @@ impl ReadPlan {
         Some(DueRead { lane, shard, from, source: self.source_of(shard) })
     }
 
-    /// Whether the reader knows where the lane begins for it.
+    /// Returns whether the reader expects a specific next offset in `lane`.
     pub fn is_begun(&self, lane: Lane) -> bool {
         self.is_from_start || self.cursor.has(lane.origin, lane.partition)
     }
 
-    /// Takes the result of a read, with the lane's end then. If there is more the lane is queued again, behind the
-    /// others.
+    /// Advances the cursor past a read and returns the new batches. `end` is the lane's end offset at the time of the
+    /// read. A lane with more events moves to the back of the queue.
     pub fn take(&mut self, lane: Lane, batches: Vec<LaneBatch>, end: Offset) -> NewBatches {
         let from = self.cursor.next(lane.origin, lane.partition);
         let is_begun = self.is_begun(lane);
@@ -283,7 +282,7 @@ impl ReadPlan {
                 continue;
             }
             if batch.base > next && next > from {
-                // The next read begins there, and tells of it.
+                // The next read starts at this gap and reports it.
                 break;
             }
             if batch.base > next && (is_begun || batch.fate == Fate::Unknown) {
@@ -311,7 +310,7 @@ impl ReadPlan {
         news
     }
 
-    /// Records whether a read of stored batches meets an open transaction.
+    /// Records whether a read hit an open transaction.
     pub fn note_open(&mut self, lane: Lane, stored: &[LaneBatch]) {
         match stored.iter().find(|batch| batch.fate == Fate::Open) {
             Some(open) => self.blocked.insert(lane, (open.base, Hlc(open.hlc))),
@@ -324,7 +323,7 @@ impl ReadPlan {
         self.blocked.iter().map(|(lane, (offset, hlc))| (*lane, *offset, *hlc))
     }
 
-    /// When the batch of the open transaction was stored at which the reader waits in a lane.
+    /// Returns the HLC of the open transaction's batch that blocks `lane`.
     pub fn blocked_since(&self, lane: Lane) -> Option<Hlc> {
         self.blocked.get(&lane).map(|(_, hlc)| *hlc)
     }
@@ -341,19 +340,19 @@ impl ReadPlan {
             || self.shard(lane).is_some_and(|shard| self.waiting.contains(&shard))
     }
 
-    /// The lane's next batch cannot be read now, so the reader has not caught up.
+    /// Records that the lane's next batch cannot be read now, so the reader has not caught up.
     pub fn unreadable(&mut self, lane: Lane) {
         self.behind.insert(lane);
     }
 
-    /// Queues a lane again that could not be read, if its shard is served.
+    /// Queues a lane for another read, if its shard is served.
     pub fn again(&mut self, lane: Lane) {
         if self.is_served(lane) {
             self.make_due(lane);
         }
     }
 
-    /// Whether another replica has shown a higher end than this one.
+    /// Returns whether another replica has reported an end offset above `end`.
     fn is_behind(&mut self, lane: Lane, end: Offset) -> bool {
         let Some(shard) = self.shard(lane).and_then(|shard| self.shards.get_mut(&shard)) else {
             return false;

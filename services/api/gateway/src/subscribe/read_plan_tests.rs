@@ -1,4 +1,4 @@
-//! What a subscription follows, and where: each rule in a few steps, and any schedule of nodes that come, go and lag.
+//! Unit tests for `ReadPlan`, and a property test with nodes that join, leave and lag.
 
 use std::collections::BTreeMap;
 
@@ -103,12 +103,12 @@ fn a_lane_goes_on_at_another_node_without_what_was_had_and_waits_for_what_that_l
     );
     plan.served(shard(0), ReadSource::At(B));
     assert_eq!(plan.next().unwrap().from, Offset(8));
-    // It has less than the reader was given: that is not all that the region holds.
+    // The new source has fewer events than were delivered, so the reader has not caught up.
     assert_eq!(plan.take(lane(0), vec![], Offset(6)), NewBatches::default());
     assert!(!plan.has_due() && !plan.has_caught_up());
     plan.grown(lane(0), ReadSource::At(B));
     let _ = plan.next().unwrap();
-    // Batches are cut elsewhere there: what was had is not given again.
+    // The new source has different batch boundaries. Delivered events must not be repeated.
     let news = plan.take(lane(0), vec![run(0, 6), run(6, 6)], Offset(12));
     assert_eq!((firsts(&news), news.gap), (vec![8], None));
     assert!(plan.has_caught_up());
@@ -121,14 +121,14 @@ fn what_a_replica_skips_is_said() {
     plan.served(shard(0), ReadSource::Here);
     let _ = plan.next();
     let gap = |at, next| Some(Gap { at: Offset(at), next: Offset(next) });
-    // What comes behind it waits for the next read, so that the reader is told in order.
+    // Batches after a second gap wait for the next read, so that gaps are reported in order.
     let news = plan.take(lane(0), vec![run(10, 2), run(15, 1)], Offset(16));
     assert_eq!((firsts(&news), news.gap), (vec![10], gap(0, 10)));
     assert_eq!(plan.next().map(|due| due.from), Some(Offset(12)));
     let news = plan.take(lane(0), vec![run(15, 1)], Offset(16));
     assert_eq!((firsts(&news), news.gap), (vec![15], gap(12, 15)));
     assert!(plan.has_caught_up());
-    // Nothing is kept up to the end.
+    // No events are retained up to the end of the lane.
     let news = plan.take(lane(0), vec![LaneBatch::none_before(Offset(20))], Offset(20));
     assert_eq!((firsts(&news), news.gap), (vec![], gap(16, 20)));
     assert_eq!(plan.cursor().next(ORIGIN, Partition(0)), Offset(20));
@@ -146,7 +146,7 @@ fn a_lane_that_cannot_be_read_is_tried_again_and_nobody_has_caught_up_meanwhile(
     plan.again(lane(0));
     assert_eq!(plan.next().map(|due| (due.from, due.source)), Some((Offset(0), ReadSource::Here)));
     plan.unreadable(lane(0));
-    // Its source is lost meanwhile: it is read once it has another.
+    // The source changes in the meantime. The lane is read once the new source confirms.
     let _ = plan.look(shard(0), &held_by(Some(B), &[B]));
     plan.again(lane(0));
     assert!(!plan.has_due());
@@ -211,26 +211,27 @@ fn new_partitions_and_writers_are_followed_from_their_start() {
     assert!(plan.has_caught_up());
 }
 
-// --- Any schedule: nodes that come, go, lag, and say things late and twice. ---
+// --- Property test: nodes join, leave and lag, and their reports arrive late or twice. ---
 
 const PARTITIONS: u32 = 5;
 const NODES: [NodeId; 3] = [A, B, C];
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// More is published to a lane, in batches of such sizes.
+    /// Publishes batches of the given sizes to a partition.
     Publish(u32, Vec<u32>),
-    /// A replica catches up with some batches of a lane.
+    /// Copies a number of a partition's batches to a replica.
     Replicate(ReadSource, u32, usize),
-    /// The set of a shard's members, and its leader, change.
+    /// Replaces a shard's replica set. The first replica is the leader.
     Place(u16, Vec<ReadSource>),
-    /// A node is out of reach, or back.
+    /// Makes a node reachable or unreachable.
     Reach(NodeId, bool),
-    /// The subscription looks where to read.
+    /// Chooses the source of every shard again.
     Look,
-    /// What a source has said arrives, again perhaps.
+    /// Delivers a source's report of the shards it serves, possibly a duplicate.
     Tell(ReadSource),
-    /// A lane is read, so many batches of it, after some that were read before; or the node is lost half-way.
+    /// Reads `batches` new batches of a lane, preceded by `overlap` old ones. With `is_lost`, the node fails during the
+    /// read.
     Read { batches: usize, again: usize, is_lost: bool },
 }
 
@@ -252,12 +253,12 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What is true, and what the reader was given.
+/// A model of the region's replicas and of the events delivered to the reader.
 struct World {
     plan: ReadPlan,
     /// Each lane's batches.
     truth: BTreeMap<u32, Vec<LaneBatch>>,
-    /// How many of them each replica has.
+    /// The number of batches that each replica has of each partition.
     held: BTreeMap<(ReadSource, u32), usize>,
     sets: BTreeMap<u16, Vec<ReadSource>>,
     reached: BTreeSet<NodeId>,
@@ -327,7 +328,7 @@ impl World {
         }
     }
 
-    /// Reads a lane; whether there was one.
+    /// Reads the next due lane. Returns `false` if none is due.
     fn read(&mut self, batches: usize, again: usize, is_lost: bool) -> bool {
         let Some(due) = self.plan.next() else { return false };
         let partition = due.lane.partition.0;
@@ -376,7 +377,8 @@ impl World {
         }
     }
 
-    /// Nobody is told that all was sent while a shard's source is not known to serve it, or has less than was given.
+    /// Asserts that the reader is not caught up while a shard has no source or its source has fewer events than were
+    /// delivered.
     fn check(&self) {
         if !self.plan.has_caught_up() {
             return;
@@ -401,7 +403,7 @@ proptest! {
             world.step(step);
             world.check();
         }
-        // All is well again: every replica of the sets that there are has everything, and somebody holds each shard.
+        // Heal the cluster: every shard has a replica, and every replica has all events.
         world.reached = NODES.into();
         for no in 0..SHARDS {
             let set = world.sets.get_mut(&no).unwrap();
@@ -451,7 +453,7 @@ fn a_reader_behind_an_open_transaction_catches_up_and_gets_a_gap_once_it_is_skip
     assert_eq!(plan.take(lane(0), skipped(), Offset(9)).gap, Some(Gap { at: Offset(3), next: Offset(5) }));
     assert_eq!(plan.blocked().count(), 0);
 
-    // Also for a reader that began at the end, before the lane had any events.
+    // A reader that started at the end, before the lane had any events, also gets the gap.
     let mut late = self::plan(1);
     late.begin_anywhere();
     assert_eq!(late.take(lane(0), skipped(), Offset(9)).gap, Some(Gap { at: Offset(0), next: Offset(5) }));

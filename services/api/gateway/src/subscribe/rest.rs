@@ -1,15 +1,16 @@
-//! How long a reader rests once it has all there is, where many read the same stream: what comes meanwhile comes together. Pure.
+//! Computes how long a caught-up reader pauses on a stream with many readers, so that new events are delivered in
+//! larger groups.
 
 use std::time::Duration;
 
-/// For each reader: up to a hundred are woken 20,000 times a second at most, all together. Each time costs several tasks and system calls.
+/// Limits up to 100 readers to 20,000 wake-ups per second in total. Each wake-up costs several task switches and system
+/// calls.
 const EACH: Duration = Duration::from_micros(50);
-/// The longest rest.
 const MOST: Duration = Duration::from_millis(5);
-/// Timers know no shorter one.
+/// The resolution of the timer.
 const LEAST: Duration = Duration::from_millis(1);
 
-/// The rest of each of so many readers; none: they are few.
+/// Returns the pause for each of `readers` readers, or `None` if there are too few to need one.
 pub(crate) fn rest(readers: usize) -> Option<Duration> {
     let rest = EACH.saturating_mul(u32::try_from(readers).unwrap_or(u32::MAX)).min(MOST);
     (rest >= LEAST).then_some(rest)

@@ -1,5 +1,5 @@
-//! A subscription: reads all lanes of a stream within the reader's credit. Shards without a replica here are read
-//! from other nodes, within the same budget, so that a slow reader blocks nobody there.
+//! Runs a subscription, which reads all lanes of a stream within the reader's credit. Shards without a local replica
+//! are read from other nodes under the same budget, so a slow reader blocks nothing on those nodes.
 
 mod deliver;
 mod learn;
@@ -55,22 +55,20 @@ use meridian_transport::response_stream::{ResponseStream, StreamEnd, response_st
 
 /// How often the catalog is checked for new partitions and deletion.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How often a source is looked for, for shards without one.
+/// How often to retry finding a source for shards that have none.
 const SEEK_EVERY: Duration = Duration::from_millis(100);
-/// The shortest time between two marks that say that the reader has caught up.
+/// Minimum time between two caught-up marks.
 const MARK_EVERY: Duration = Duration::from_millis(100);
-/// Up to this size the bound for each subscription covers a cursor.
+/// A cursor up to this size needs no permit, because the fixed allowance per subscription covers it.
 const FREE_CURSOR: usize = 64 * 1024;
-/// Memory for each byte of a cursor: as received, decoded, and encoded in marks.
+/// Bytes of memory per byte of cursor, covering its received, decoded and re-encoded forms.
 const CURSOR_MEMORY: u64 = 6;
 
-/// Why a subscription ends.
+/// The reason that a subscription ends.
 enum End {
-    /// The reader has left.
     Gone,
-    /// It does not read.
+    /// The reader stopped consuming responses.
     Slow,
-    /// Something else.
     Error(ApiError),
 }
 
@@ -88,21 +86,22 @@ fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// What the reader gets: answers, then the status.
+/// The response stream of a subscription and its final status.
 pub(crate) type Opened = (ReceiverStream<Answers>, StreamEnd);
 
-/// The order that a subscription keeps.
+/// The ordering guarantee of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// That of each key's events from one region, also across lanes.
+    /// Each key's events from one region stay in order, even across lanes.
     ByKey,
-    /// The same for other regions' events alone, without waiting for open transactions: for readers that merge what this region holds.
+    /// Like `ByKey`, but only for events from other regions, and without waiting for open transactions. For readers
+    /// that merge this region's stored events themselves.
     MirroredByKey,
-    /// Only that of each lane.
+    /// Events are ordered only within each lane.
     ByLane,
 }
 
-/// Opens a subscription: its first message says where to start.
+/// Opens a subscription whose first request specifies where to start.
 pub(crate) async fn open(
     gateway: Gateway,
     mut requests: RequestStream<v1::SubscribeRequest>,
@@ -110,7 +109,7 @@ pub(crate) async fn open(
 ) -> Result<Opened, ApiError> {
     gateway.check_readable()?;
     let first = match requests.message().await {
-        // Its permit is held until it was decoded.
+        // Hold the message's permit until it has been decoded.
         Ok(message) => message.and_then(|(message, taken)| Some((message.request?, taken))),
         Err(status) => return Err(unreadable(&status)),
     };
@@ -124,7 +123,7 @@ pub(crate) async fn open(
     begin(gateway, start, Order::ByKey, Credits::Given(Box::new(requests)), reset).await
 }
 
-/// Opens a subscription for a reader that says nothing more.
+/// Opens a subscription for a reader that sends no further requests, and therefore no credit.
 pub async fn open_at_once(
     gateway: Gateway,
     start: v1::SubscribeStart,
@@ -200,55 +199,51 @@ async fn begin(
 struct Subscription {
     gateway: Gateway,
     stream: StreamId,
-    /// The reader named the stream's id.
+    /// Whether the request specified the stream's ID.
     is_meant: bool,
-    /// The reader asked for a deleted stream.
+    /// Whether the request is for a deleted stream.
     is_deleted: bool,
-    /// The partition count for which a group assigned the partitions that are read; 0: no group did.
+    /// The stream's partition count when a group assigned the partitions being read. 0 if there is no group.
     assigned_stream_partitions: u32,
-    /// The stream when reading began.
+    /// The stream's catalog row when the subscription started.
     row: Arc<StreamRow>,
     plan: ReadPlan,
     format: DeliveryFormat,
-    /// Keeps each key's order across lanes; none: the reader or `keys` does that.
+    /// Keeps each key's order across lanes. `None` if the reader or `keys` does that.
     merge: Option<Merge>,
-    /// Where only the latest event of each key is wanted.
+    /// Set if the reader wants only the latest event of each key.
     keys: Option<KnownKeys>,
-    /// Negative after a batch that was larger than what was left, until the reader returns it: otherwise each such
-    /// batch would widen the window for good.
+    /// Remaining credit in bytes. An oversized batch makes it negative until the reader repays it. Otherwise each such
+    /// batch would widen the window permanently.
     credit: i64,
-    /// New events in this node's replicas.
+    /// Watches the local replicas for new events.
     growth: GrowthWatch,
     /// Watches of the other nodes that are read from.
     upstreams: BTreeMap<NodeId, Upstream>,
-    /// Notified when an upstream has updates, or an origin has reported its ends.
+    /// Notified when a peer watch has updates or an origin has reported its end offsets.
     woken: Arc<Notify>,
-    /// Lanes that wait for a repair.
     repairs: AwaitedRepairs,
-    /// Lanes that are read in another region for now.
+    /// Lanes that are temporarily read from another region.
     gaps: BTreeMap<Lane, LocalGap>,
     holdings: Arc<HoldingsCache>,
-    /// The stalled transactions that the last mark named.
+    /// The stalled transactions reported in the last mark.
     stalled: Vec<v1::StalledTransaction>,
-    /// The last mark said that the reader has caught up.
+    /// Whether a caught-up mark was sent and no events have followed it.
     marked: bool,
-    /// The time of that mark.
     marked_at: Option<Instant>,
-    /// All readers of the stream here.
+    /// State shared by all readers of this stream on this node.
     audience: Arc<Audience>,
-    /// What is sent next.
+    /// Responses waiting to be sent.
     packing: Packing,
-    /// The batches of which all or the end is in there: how old they are is measured once it is sent.
+    /// Batches whose last response is in `packer`. Their latency is recorded once it is sent.
     delivered: Vec<Delivered>,
-    /// When it began.
     came: Timestamp,
-    /// The time of the last cursor.
+    /// When a cursor was last sent in a mark.
     placed_at: Instant,
-    /// The time of the last response.
     said_at: Instant,
     /// The permit for a large cursor.
     cursor_room: BytePermit,
-    /// What it waits for, where it is over a quota.
+    /// The subscription's position in the wait queue while it is over a quota.
     turn: Option<Turn>,
     _place: SubscriberPlace,
 }
@@ -312,7 +307,7 @@ impl Subscription {
         }
     }
 
-    /// This node's replicas have new events.
+    /// Queues the lanes that have new events in local replicas.
     fn heard(&mut self, grown: Grown) {
         match grown {
             Grown::Lanes(lanes) => {
@@ -324,24 +319,26 @@ impl Subscription {
         }
     }
 
-    /// Takes all that this node's replicas have told by now.
+    /// Applies all pending append notifications from local replicas.
     fn hear_all(&mut self) {
         while let Some(Some(grown)) = self.growth.next().now_or_never() {
             self.heard(grown);
         }
     }
 
-    /// Whether the reader has everything and was not told so. Without its region a node may hold old data only.
+    /// Returns whether the reader has caught up but has not been notified. A node that is cut off from its region never
+    /// reports this, because its data may be stale.
     fn has_caught_up(&self) -> bool {
         self.plan.has_caught_up() && !self.marked && self.gateway.is_ready()
     }
 
-    /// When it may be told. Marks name every lane, and are too large for each batch.
+    /// Returns the earliest time for the next caught-up mark. Marks list every lane and are too large to send with each
+    /// batch.
     fn mark_at(&self) -> Instant {
         self.marked_at.map_or_else(Instant::now, |at| at + MARK_EVERY)
     }
 
-    /// Takes the upstreams' updates.
+    /// Applies the pending updates of all peer watches.
     fn hear_upstreams(&mut self) {
         let told: Vec<(NodeId, LaneUpdates)> =
             self.upstreams.iter().map(|(node, upstream)| (*node, upstream.told())).collect();
@@ -393,7 +390,7 @@ impl Subscription {
         Ok(())
     }
 
-    /// The error for another stream's cursor.
+    /// Builds the error for a cursor that belongs to another stream.
     fn foreign_cursor(&self, row: &StreamRow, of: StreamId) -> ApiError {
         let state = self.gateway.catalog().state();
         let why = if state.deleted_namesakes(row).any(|before| before == of) {
@@ -405,7 +402,7 @@ impl Subscription {
         ApiError::new(Reason::BadCursor, message)
     }
 
-    /// The error when the stream was deleted.
+    /// Builds the error for a stream that was deleted while being read.
     fn deleted(&self) -> ApiError {
         let state = self.gateway.catalog().state();
         match state.stream_named(self.row.tenant, &self.row.name) {
@@ -423,7 +420,8 @@ impl Subscription {
         self.gateway.budgets().cursors.acquire_soon(bytes as u64 * CURSOR_MEMORY, "large cursors").await
     }
 
-    /// Sets the cursor to where lanes begin that have lost their beginnings. Of those that cannot be asked the reader is told when they are read.
+    /// Sets the cursor to the first retained offset of each lane. For lanes that cannot be queried now, the reader gets
+    /// a gap when they are read.
     async fn begin_at_the_first(&mut self, row: &StreamRow) {
         if self.gateway.check_ready().is_err() {
             return;
@@ -431,7 +429,8 @@ impl Subscription {
         let shards = self.gateway.reads().shards_of_stream(row);
         let mut extents = self.gateway.reads().extents(self.stream, shards, None).await.unwrap_or_default();
         if self.keys.is_some() {
-            // These lanes are read from offset 0, so the reader gets a gap. So are all, if that cannot be decided.
+            // Unevenly dropped lanes are read from offset 0, so the reader gets a gap. If the check fails, all lanes
+            // are.
             let uneven = Box::pin(unevenly_dropped(&self.gateway, row, &extents)).await;
             extents.retain(|extent| uneven.as_ref().is_ok_and(|lanes| !lanes.contains(&extent.lane)));
         }
@@ -443,16 +442,16 @@ impl Subscription {
         self.plan.start_at(cursor);
     }
 
-    /// Sets the cursor to a time, or to the end.
+    /// Sets the cursor to `time`, or to the end if `time` is `None`.
     async fn begin_at(&mut self, row: &StreamRow, time: Option<Timestamp>) -> Result<(), ApiError> {
-        // Without its region a node may know neither.
+        // A node that is cut off from its region may not know either position.
         self.gateway.check_ready()?;
         let shards = self.gateway.reads().shards_of_stream(row);
         let mut cursor = Cursor::start(self.stream);
         let extents = self.gateway.reads().extents(self.stream, shards, time).await?;
         let lacking = if time.is_some() { self.lacking(time).await } else { Lacking::default() };
         for Extent { lane, start, at, .. } in extents {
-            // Else this region has events from before that time.
+            // If the offset is past the lane's start, this region has older events and need not look elsewhere.
             let first = if at == start { lacking.begin(lane, start) } else { at };
             cursor.set(lane.origin, lane.partition, first);
         }
@@ -461,7 +460,7 @@ impl Subscription {
         Ok(())
     }
 
-    /// Whoever wants the latest event of each key gets that of what is here.
+    /// Finds events that only other regions have. A latest-by-key reader uses local events only.
     async fn lacking(&self, time: Option<Timestamp>) -> Lacking {
         match &self.keys {
             Some(_) => Lacking::default(),
@@ -473,10 +472,10 @@ impl Subscription {
         let end = self.serve(&mut credits, &out, partitions).await;
         let gateway = self.gateway.clone();
         if let Some(keys) = self.keys.take() {
-            // Millions take a while.
+            // Freeing millions of keys is slow.
             drop(tokio::task::spawn_blocking(move || drop(keys)));
         }
-        // A reader that comes again at once finds its place free.
+        // Release the subscriber slot first, so that a reader can reconnect immediately.
         drop(self);
         match end {
             End::Gone => {}
@@ -570,11 +569,11 @@ impl Subscription {
                 }
                 () = tokio::time::sleep_until(rests_until.unwrap_or_else(Instant::now)), if rests => {
                     rests_until = None;
-                    // Else it might be told that it has everything.
+                    // Apply pending appends first, or the reader could wrongly be reported as caught up.
                     self.hear_all();
                 }
                 () = tokio::time::sleep_until(held_until.unwrap_or_else(Instant::now)), if held_until.is_some() => {}
-                // Before new events, which never end while others publish.
+                // Takes priority over append notifications, which never stop on a busy stream.
                 () = std::future::ready(()), if can_read => {
                     self.turn = None;
                     let rest = rest(self.audience.readers());
@@ -586,7 +585,7 @@ impl Subscription {
                     if let Err(end) = sent {
                         return end;
                     }
-                    // A mark goes before a rest: while others publish there is always more after it.
+                    // Send a due mark before lingering, because a busy stream always has more events afterwards.
                     let is_marked_now = self.has_caught_up() && self.mark_at() <= Instant::now();
                     if !is_marked_now && !self.plan.has_due() {
                         rests_until = rest.map(|rest| Instant::now() + rest);

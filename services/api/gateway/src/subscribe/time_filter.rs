@@ -1,25 +1,25 @@
-//! Selects events by time, and leaves out what transactions hide. Pure.
+//! Filters batches by event time and omits those that transactions hide. Performs no I/O.
 
 use meridian_batch::BatchView;
 use meridian_types::{Offset, Timestamp};
 
 use meridian_reads::lane_read::LaneBatch;
 
-/// Only events of this time or later are wanted; none: all are.
+/// Matches events at or after this time. `None` matches all events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TimeFilter(pub Option<Timestamp>);
 
 /// A batch that is sent, or consecutive ones that are skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Selected {
-    /// Sent, from this offset on.
+    /// A batch to deliver, starting at the given offset.
     Sent(LaneBatch, Offset),
-    /// Offsets `[first, next)` have no wanted event.
+    /// Offsets `[first, next)` contain no matching event.
     Skipped { first: Offset, next: Offset },
 }
 
 impl Selected {
-    /// The first offset of a batch that is sent from its beginning on, and the one after its last.
+    /// Returns the batch's offset range `[base, next)` if it is delivered in full.
     pub fn whole(&self) -> Option<(Offset, Offset)> {
         match self {
             Self::Sent(batch, first) if *first == batch.base => Some((batch.base, batch.next())),
@@ -29,15 +29,14 @@ impl Selected {
 }
 
 impl TimeFilter {
-    /// Whether an event of this time is wanted.
     pub fn wants(self, time: Timestamp) -> bool {
         self.0.is_none_or(|first| time >= first)
     }
 
-    /// Whether a batch may have wanted events, by its header.
+    /// Returns whether a batch may contain matching events, judging by its header.
     fn wants_of(self, batch: &[u8]) -> bool {
         let latest = BatchView::new(batch).ok().and_then(|view| u64::try_from(view.max_timestamp()).ok());
-        // Without a latest timestamp the reader must look at the events; a damaged batch is reported later.
+        // Without a maximum timestamp, the reader must check the events itself. A damaged batch is reported later.
         latest.is_none_or(|latest| self.wants(Timestamp(latest)))
     }
 
@@ -64,7 +63,7 @@ mod tests {
 
     use super::*;
 
-    /// A batch of events of these times.
+    /// Builds a batch with one event per timestamp in `times`.
     fn run(base: u64, times: &[u64]) -> (LaneBatch, Offset) {
         let mut batch = BatchBuilder::new(Codec::Lz4);
         for time in times {

@@ -1,7 +1,8 @@
-//! Finds lanes that have dropped newer events than another lane with the same keys still holds.
+//! Finds lanes that have dropped events newer than those still stored in another lane with the same keys.
 //!
-//! A trim by cursor and a size limit drop each lane by itself. A dropped event may then have updated or deleted a key whose older event
-//! survives in another lane. Which keys is no longer known, so a latest-by-key reader is told of the gap instead of skipping it.
+//! Trims by cursor and size limits apply to each lane independently. A dropped event may have updated or deleted a key
+//! whose older event survives in another lane. The affected keys are unknown, so a latest-by-key reader is notified of
+//! the gap instead of skipping it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +32,7 @@ pub(crate) async fn unevenly_dropped(
     for extent in extents.iter().filter(|extent| extent.start > Offset::ZERO) {
         let mut newest = state.trim_time(extent.lane);
         if size_limit.is_some_and(|limit| extent.bytes >= limit) {
-            // The time of the last dropped event is not stored. That of the next one bounds it.
+            // The time of the last dropped event is not stored, so use the next event's time as an upper bound.
             newest = newest.max(hlc_at(gateway, extent.lane, extent.start).await?);
         }
         dropped.extend(newest.map(|hlc| (extent.lane, hlc)));
@@ -39,7 +40,8 @@ pub(crate) async fn unevenly_dropped(
     Ok(with_older_survivors(gateway, row, extents, dropped).await?.into_keys().collect())
 }
 
-/// Records in the catalog what [`Self::unevenly_dropped`] needs to know of a trim. Call it while the events are still there.
+/// Records in the catalog the trim times that [`Self::unevenly_dropped_lanes`] needs. Must be called before the events
+/// are dropped.
 pub async fn note_uneven_trim(gateway: &Gateway, row: &StreamRow, before: &Cursor) -> Result<(), ApiError> {
     let shards = gateway.reads().shards_of_stream(row);
     let mut extents =
@@ -55,7 +57,7 @@ pub async fn note_uneven_trim(gateway: &Gateway, row: &StreamRow, before: &Curso
         extent.start = extent.start.max(next);
     }
     let lanes = with_older_survivors(gateway, row, &extents, dropped).await?;
-    // A cluster with older nodes can still be trimmed.
+    // If older nodes prevent raising the feature level, the trim proceeds without this record.
     if !lanes.is_empty() && gateway.raise_feature_level(FeatureLevel::V0_3).await.is_ok() {
         gateway.propose_change(Change::NoteTrimTimes(TrimTimes { stream: row.id, lanes })).await?;
     }

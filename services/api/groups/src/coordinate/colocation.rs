@@ -1,4 +1,5 @@
-//! Finds out when a group has committed past a growth of its stream, and then lets it spread all partitions over its members.
+//! Detects when a group has committed past a partition increase, and then lets it spread all partitions over its
+//! members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,13 +15,13 @@ use crate::manager::GroupManager;
 use crate::runtime::coordinator::{Cell, Coordinator};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Publishes that were under way during a growth are stored within this time.
+/// Publishes that were in flight during a partition increase are stored within this time.
 const IN_FLIGHT_MS: u64 = 2000;
 
 /// The end of each lane.
 type Ends = BTreeMap<Lane, Offset>;
 
-/// Runs while a group with several members has a growth to pass.
+/// Runs while a group with several members has not yet committed past a partition increase.
 pub(super) async fn watch(
     manager: GroupManager,
     coordinator: Arc<Coordinator>,
@@ -46,7 +47,7 @@ pub(super) async fn watch(
     }
 }
 
-/// The growth to check, with the group's term and positions; none: the task ends.
+/// Returns the increase to check, with the group's term and positions, or `None` if the task should exit.
 fn next_check(cell: &Cell) -> Option<(Growth, u64, Cursor)> {
     let mut state = cell.lock()?;
     let group = state.group.as_mut()?;
@@ -55,10 +56,11 @@ fn next_check(cell: &Cell) -> Option<(Growth, u64, Cursor)> {
     Some((growth?, group.term, group.cursor(|_| true)))
 }
 
-/// Whether all that the old partitions stored before the growth is committed or dropped; none: that is not known now.
+/// Whether all events that the old partitions stored before the increase are committed or deleted. Returns `None` if
+/// that cannot be determined now.
 ///
-/// Reachable regions are waited for until their events are mirrored, unreachable ones are not. `awaited` keeps the ends that their lanes had
-/// after the growth, so that a busy lane is not chased for ever.
+/// Waits for the events of reachable regions to be mirrored, but not for unreachable regions. `target_ends` pins the
+/// ends that their lanes had after the increase, so that a busy lane is not chased forever.
 async fn has_passed(
     manager: &GroupManager,
     growth: Growth,
@@ -69,7 +71,7 @@ async fn has_passed(
     let (now, home) = (manager.clock().now(), manager.host().home());
     let at_origins = ends_at_origins(manager, &row).await;
     let extents = manager.reads().extents(row.id, manager.reads().shards_of_stream(&row), None).await.ok()?;
-    // A region that was cut off learns of a growth late, so each origin has its own time of growth.
+    // A region that was cut off applies an increase late, so each origin has its own time of increase.
     let origins: BTreeSet<Origin> = extents.iter().map(|extent| extent.lane.origin).chain([home]).collect();
     for origin in origins {
         let mut cursor = Cursor::start(committed.stream);
@@ -87,7 +89,7 @@ async fn has_passed(
                 cursor.set(origin, partition, if is_stalled { extent.end } else { next });
             }
         }
-        // The added partitions are measured from their first events, so their lag shows since when they exist.
+        // The added partitions are measured from their first events, so their lag shows how long they have existed.
         let (lags, _) = manager.group_lag(&row, &cursor).await.ok()?;
         if !is_past(growth, &lags, now) {
             return Some(false);
@@ -97,7 +99,7 @@ async fn has_passed(
     Some(is_mirrored(growth, &here, &at_origins, awaited))
 }
 
-/// The ends of other regions' lanes in those regions, if they are reachable.
+/// Returns the ends of remote lanes as reported by their origin regions, if those are reachable.
 async fn ends_at_origins(manager: &GroupManager, row: &StreamRow) -> Ends {
     let held = manager.reads().held_elsewhere(row.id, &manager.reads().shards_of_stream(row), None).await;
     let catalog = manager.catalog().state();

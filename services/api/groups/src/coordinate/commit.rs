@@ -1,4 +1,4 @@
-//! Keeps how far the members of a group have come.
+//! Handles offset commits for a consumer group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,9 +9,10 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::Asked;
 use crate::refusals::{RETRY_AFTER, invalid, not_kept};
 
-/// All notes of a group: whoever looks at it gets them in one message.
+/// Maximum total size of a group's offset metadata, which is returned in a single message.
 const NOTES_BYTES: usize = 1 << 20;
-/// A note of so many bytes is kept also where memory is short, as its position is: most commits of Kafka's clients have one, for the epoch.
+/// Metadata up to this size is accepted even when memory is short. Most Kafka commits carry this much, for the leader
+/// epoch.
 const SHORT_NOTE_BYTES: usize = 16;
 
 type Notes = BTreeMap<Lane, String>;
@@ -30,7 +31,7 @@ impl Asked<'_> {
         let (lost, ticket) = {
             let mut state = self.state()?;
             let Some(group) = &mut state.group else {
-                // Another region works for it by now, or it was deleted.
+                // The group is now active in another region, or was deleted.
                 return Ok(v1::CommitResponse {
                     lost: request.holds.iter().map(|held| held.partition).collect(),
                 });
@@ -51,8 +52,9 @@ impl Asked<'_> {
         Ok(v1::CommitResponse { lost: lost.into_iter().map(|partition| partition.0).collect() })
     }
 
-    /// Its member had the partitions when it named these positions, and nobody has begun to read them since: readers wait for transactions. This is
-    /// tried until it is done, so what can never be is left out.
+    /// Applies the offsets of a committed transaction. Ownership is not checked: the member owned the partitions when
+    /// it sent the offsets, and new readers wait for transactions. The call is retried until it succeeds, so parts that
+    /// can never succeed are skipped.
     pub(super) async fn commit_of_transaction(
         &self,
         request: &v1::CommitRequest,
@@ -84,7 +86,7 @@ impl Asked<'_> {
         self.until_kept(ticket).await.map(|()| v1::CommitResponse::default())
     }
 
-    /// Each position takes room for good, so there are none but of regions that there are.
+    /// Rejects a cursor with an unknown origin, because every position takes up space permanently.
     fn check_writers(&self, cursor: &Cursor) -> Result<(), ApiError> {
         let state = self.manager.catalog().state();
         let writers: BTreeSet<Origin> = cursor.lanes().map(|(lane, _)| lane.origin).collect();
@@ -110,7 +112,7 @@ fn notes_of(notes: &[v1::LaneNote]) -> Result<Notes, ApiError> {
     notes.iter().map(note).collect()
 }
 
-/// Whether the group has room for these beside the notes of its other lanes.
+/// Checks that this metadata, plus that of the group's other lanes, fits in `MAX_METADATA_BYTES`.
 fn check_room(group: &Group, notes: &Notes) -> Result<(), ApiError> {
     if notes.is_empty() {
         return Ok(());
@@ -127,7 +129,7 @@ fn check_room(group: &Group, notes: &Notes) -> Result<(), ApiError> {
     Err(invalid(message).with("limit_bytes", NOTES_BYTES))
 }
 
-/// What is told of each committed position.
+/// Converts the group's committed positions to API messages.
 pub(super) fn committed(group: &Group) -> Vec<v1::CommittedLane> {
     let told = |Committed { lane, next, at, note }: Committed<'_>| v1::CommittedLane {
         lane: Some(lane.into()),

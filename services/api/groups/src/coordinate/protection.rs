@@ -27,7 +27,7 @@ impl Asked<'_> {
         Ok(changed)
     }
 
-    /// Refuses the deletion of a protected group.
+    /// Rejects the deletion of a protected group.
     pub(super) fn check_unprotected(&self, group: Option<&Group>) -> Result<(), ApiError> {
         let Some(group) = group.filter(|group| group.deletion_protection) else { return Ok(()) };
         let (catalog, home) = (self.manager.catalog().state(), self.manager.host().home().region);

@@ -1,4 +1,4 @@
-//! Serves the workers of a queue, in the region where it is active and in those that stand by for a global one.
+//! Serves the workers of a queue, both in its active region and in the standby regions of a global queue.
 
 use std::time::{Duration, Instant};
 
@@ -12,11 +12,11 @@ use super::{Asked, GLOBAL_WAIT};
 use crate::queue::exposure::exposes_dead_letters;
 use crate::runtime::coordinator::Standing;
 
-/// A worker that waits for events polls the queue every second, so after this long it is gone.
+/// A waiting worker polls every second, so it is considered gone after this long.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Asked<'_> {
-    /// Events for a worker. It creates the queue if there is none.
+    /// Leases events to a worker. Creates the queue if it does not exist.
     pub(super) async fn receive(
         &self,
         mut request: v1::ReceiveRequest,
@@ -53,7 +53,7 @@ impl Asked<'_> {
             || state.work.as_ref().is_some_and(|work| work.queue.term != term))
     }
 
-    /// Whether a worker of a global queue has just been answered, and is about to ask again.
+    /// Whether a worker of a global queue has just received a response and is about to poll again.
     pub(super) fn is_between_polls(&self) -> Result<bool, ApiError> {
         let state = self.state()?;
         let is_global = state.group.as_ref().is_some_and(|group| group.is_global);
@@ -97,7 +97,8 @@ impl Asked<'_> {
     }
 }
 
-/// The workers that have events. An idle worker of a global queue counts too: another region takes over only if there is none.
+/// Lists the workers that hold leases. An idle worker of a global queue counts too, because another region takes over
+/// only if there is none.
 pub(super) fn members(queue: &Queue, is_global: bool) -> Vec<v1::GroupMember> {
     let member = |worker: &str, heard: Instant| v1::GroupMember {
         member: worker.to_owned(),

@@ -9,7 +9,7 @@ use super::Asked;
 use super::standing::{active, hear_regions, regional_elsewhere};
 
 impl Asked<'_> {
-    /// Answers UpdateGroup.
+    /// Handles `UpdateGroup`.
     pub(super) async fn update(
         &self,
         request: &v1::UpdateGroupRequest,
@@ -50,7 +50,7 @@ impl Asked<'_> {
     async fn make_global(&self) -> Result<(), ApiError> {
         let words = self.manager.ask_regions(&self.id, false).await;
         let mirrored = self.manager.namesakes(&self.id).await?;
-        // An unreachable region is judged by the last row that it replicated to this one.
+        // For an unreachable region, use the last row that it replicated to this one.
         let has_group = |region: &RegionId| mirrored.get(region).is_some_and(|found| !found.stored.deleted);
         let unreachable = words.iter().filter(|(_, word)| word.is_err()).map(|(region, _)| *region);
         let answered = [v1::GroupScope::Region, v1::GroupScope::Global]

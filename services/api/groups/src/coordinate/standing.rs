@@ -1,7 +1,7 @@
-//! Which region works for a global group.
+//! Decides which region is active for a global group, based on the logs and on the other regions' reports.
 //!
-//! In: what the logs have of it, and what other regions say. Out: how the group stands here. Laws: who has the group asks the others each second, and
-//! has what they may have handled marked while one is silent. Who says that it stands by does so for 3 s from then on.
+//! The active region queries the others every second. While one is unreachable, events that it may have handled are
+//! marked as possible repeats. A region that reports being on standby stays on standby for the next 3 s.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,15 +18,15 @@ use super::{Asked, GLOBAL_WAIT};
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::{Cell, Coordinator, Standing, State};
 
-/// Where nobody works for a global group, another region goes on after so long. Whoever works knows earlier that it is not heard: it asks each
-/// second, and waits a second for the answer.
+/// A standby region takes over after a global group has had no active members for this long. The active region notices
+/// a lost connection sooner: it queries every second, with a one-second timeout.
 const TAKE_OVER_AFTER: Duration = Duration::from_secs(3);
-/// How often the other regions are asked by the one that has a global group.
+/// Interval at which the active region of a global group queries the other regions.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
 impl Asked<'_> {
-    /// Of a global group, or one that is not there yet: looks whether another region has it by now, or has to be replaced. Who `only_looks` at the
-    /// group does not move it: where all members are started anew, they find it where they left it.
+    /// For a global or not yet existing group, checks whether another region has taken over or this region should. A
+    /// read-only request never triggers a takeover, so the group stays in place while all its members restart.
     pub(super) async fn look_elsewhere(&self, only_looks: bool) -> Result<(), ApiError> {
         self.ask_others()?;
         let standing = {
@@ -44,7 +44,7 @@ impl Asked<'_> {
         let found = self.manager.find_group(&self.id).await?;
         let is_gone = found.as_ref().is_none_or(|found| found.stored.deleted);
         if is_gone && let Standing::There(region, _) = standing {
-            // Where no log has it, what that region wrote is still on its way, or forgotten: the group was deleted.
+            // If no log has the group, its rows are either still being mirrored or were removed after a deletion.
             let word =
                 if found.is_none() { self.manager.group_seen_in(region, &self.id).await } else { None };
             if word.is_none_or(|word| !word.is_active) {
@@ -60,7 +60,7 @@ impl Asked<'_> {
             Standing::Here if region != home => {
                 let mut state = self.state()?;
                 if found.stored.deleted && state.group.is_none() {
-                    // One that is made here is to be newer.
+                    // A group created here must get a higher term than the deleted one.
                     state.term = state.term.max(found.term());
                 } else if found.term() >= state.term {
                     tracing::info!(group = %self.id.name, %region, "another region has taken over the consumer group or queue");
@@ -72,7 +72,7 @@ impl Asked<'_> {
             }
             Standing::Here => {}
             Standing::There(before, _) => {
-                // Where this region's own rows are the newest, the other's are still on their way.
+                // If this region's rows are the newest, the active region's rows have not been mirrored yet.
                 let region = if region == home { before } else { region };
                 if region != before {
                     self.state()?.standing = Standing::There(region, Instant::now());
@@ -99,7 +99,7 @@ impl Asked<'_> {
                     work.queue.take_over(group.term);
                 }
                 let mut state = self.state()?;
-                // It may have been heard meanwhile.
+                // The active region may have reported in the meantime.
                 if may_take_over(&state) {
                     tracing::warn!(group = %self.id.name, from = %region, "this region is taking over a global group, because the group has no active members \
                      in its previous region");
@@ -115,7 +115,8 @@ impl Asked<'_> {
         Ok(())
     }
 
-    /// Whether this region stands by for the one that asks, whose members are at work. From now on it does so for another while.
+    /// If this region is on standby for the sender, which has active members, restarts the takeover timeout and returns
+    /// `true`.
     pub(super) fn is_left_to(&self, works_in: u32) -> Result<bool, ApiError> {
         let mut state = self.state()?;
         let Standing::There(region, _) = state.standing else { return Ok(false) };
@@ -126,7 +127,7 @@ impl Asked<'_> {
         Ok(is_so)
     }
 
-    /// Finds out, beside all else, which other regions may work for a group that has members here.
+    /// Queries in the background which other regions may be active for a global group that has members here.
     fn ask_others(&self) -> Result<(), ApiError> {
         {
             let mut state = self.state()?;
@@ -146,10 +147,11 @@ impl Asked<'_> {
         Ok(())
     }
 
-    /// Before somebody is the first here to work for a global group, or makes one: asks the other regions, whose rows may still be on their way.
+    /// Queries the other regions before a global group is created or gets its first local member, because their rows
+    /// may not be mirrored yet.
     ///
     /// # Errors
-    /// GROUP_EXISTS: a region has a group of that name for itself, and both would handle all events.
+    /// GROUP_EXISTS if a region has a regional group of that name, as both would handle all events.
     pub(super) async fn look_before_work(&self, makes_global: bool) -> Result<(), ApiError> {
         let is_first = {
             let state = self.state()?;
@@ -184,7 +186,7 @@ impl Asked<'_> {
         Ok(())
     }
 
-    /// The region that works for the group, if it is another.
+    /// Returns the name of the active region, or `None` if it is this region.
     pub(super) fn active_elsewhere(&self, state: &State) -> Option<String> {
         let Standing::There(region, _) = state.standing else { return None };
         Some(self.region_name(region))
@@ -196,7 +198,7 @@ impl Asked<'_> {
     }
 }
 
-/// Refuses a global group where another region has its own group of that name: both would handle all events.
+/// Returns the error for a global group whose name is used by a regional group elsewhere. Both would handle all events.
 pub(super) fn regional_elsewhere(region: &str, name: &str) -> ApiError {
     let message = format!(
         "region {region} has its own group or queue named {name}; delete that group or queue first, or \
@@ -205,7 +207,7 @@ pub(super) fn regional_elsewhere(region: &str, name: &str) -> ApiError {
     ApiError::new(Reason::GroupExists, message).with("region", region)
 }
 
-/// Has the group, if it is here, know what the others say of it.
+/// Applies the other regions' reports to the group, if it is global and active here.
 pub(super) fn hear_regions(
     (manager, coordinator): (&GroupManager, &Coordinator),
     (id, cell): (&GroupId, &Cell),
@@ -236,7 +238,7 @@ fn may_take_over(state: &State) -> bool {
     matches!(state.standing, Standing::There(_, heard) if heard.elapsed() >= TAKE_OVER_AFTER)
 }
 
-/// The region that has a group of this scope, by its own word.
+/// Finds a region that reports itself as active for a group of this scope.
 pub(super) fn active(words: &Words, scope: v1::GroupScope) -> Option<(RegionId, &Word)> {
     words.iter().find_map(|(region, word)| {
         let word = word.as_ref().ok()?.as_ref()?;
@@ -244,12 +246,12 @@ pub(super) fn active(words: &Words, scope: v1::GroupScope) -> Option<(RegionId, 
     })
 }
 
-/// Whether each of the other regions leaves a global group to this one, which has that name.
+/// Determines for each other region whether it agrees that the global group is active in `home`.
 pub(super) fn says(words: &Words, home: &str) -> BTreeMap<RegionId, Says> {
     let of = |(region, word): &(RegionId, Result<Option<Word>, Silent>)| {
         let says = match word {
             Err(Silent) => Says::Nothing,
-            // A region's own group of that name is another one.
+            // A regional group of the same name is a different group, and does not conflict here.
             Ok(Some(Word { group, .. }))
                 if group.scope() == v1::GroupScope::Global && group.active_region != home =>
             {

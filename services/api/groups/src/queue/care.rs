@@ -1,5 +1,5 @@
-//! Looks after a queue while there is something to look after: ends leases and delays in time, publishes dead letters, and has the stream read for
-//! workers.
+//! Runs a queue's background tasks while it is busy: expires leases and delays, publishes dead letters, and starts the
+//! stream reader for workers.
 
 use std::time::Duration;
 
@@ -9,13 +9,14 @@ use tokio::time::Instant;
 use super::desk::Desk;
 use super::reader::read;
 
-/// How often times are looked at where none is known to end before.
+/// Maximum interval between checks of the queue's timers.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Operators are told when dead letters were not published so often: an election takes fewer tries.
+/// Consecutive failures to publish dead letters before a warning is logged. An election causes fewer.
 const TOLD_AFTER: u32 = 10;
 
 impl Desk {
-    /// Begins with it, where nobody has yet. `has_worker`: somebody wants events.
+    /// Starts the background tasks that are needed and not yet running. `has_worker` is true if a worker is requesting
+    /// events.
     pub fn begin(&self, has_worker: bool) -> Result<(), ApiError> {
         let ((attends, reads), _) = self.change(|work, now| {
             let attends = !work.queue.is_idle() && !std::mem::replace(&mut work.is_attended, true);
@@ -24,7 +25,7 @@ impl Desk {
             }
             work.asked = now.instant;
             let reads = !std::mem::replace(&mut work.is_read, true);
-            // Until then nobody can say that there is nothing.
+            // Until the new reader has caught up, the queue cannot be reported as empty.
             work.has_caught_up &= !reads;
             (attends, reads)
         })?;
@@ -41,7 +42,7 @@ impl Desk {
 }
 
 impl Desk {
-    /// Until the node stops: its disk is to be free then.
+    /// Spawns a task that is cancelled when the node drains, so that it releases the node's storage.
     fn while_it_runs(&self, work: impl Future<Output = ()> + Send + 'static) {
         let manager = self.manager.clone();
         tokio::spawn(async move {
@@ -56,14 +57,14 @@ impl Desk {
 async fn attend(desk: Desk) {
     let mut failures = 0_u32;
     loop {
-        // Of a stream that was deleted nothing can be read: what is under way waits in case that is taken back.
+        // A deleted stream cannot be read. In-flight events wait in case the stream is undeleted.
         let is_there = desk.manager.catalog().state().stream(desk.id.stream).is_some();
         let looked = desk.change(|work, now| {
             let any = work.queue.pass(now);
             work.is_attended = is_there && !work.queue.is_idle();
             (any, work.is_attended, work.queue.has_dying(), work.queue.next_timer())
         });
-        // It was deleted, or begins anew.
+        // The queue was deleted or reset.
         let Ok(((any, goes_on, has_dying, next), _)) = looked else { return };
         if any {
             desk.cell.free.notify_one();
@@ -84,7 +85,7 @@ async fn attend(desk: Desk) {
                         tracing::warn!(queue = %desk.id.name, %error, "cannot publish dead letters; the queue retains them and will retry");
                     }
                     tracing::debug!(queue = %desk.id.name, %error, "failed to publish dead letters; will retry");
-                    // What was rejected meanwhile is no reason to try sooner.
+                    // Newly rejected events do not shorten the backoff.
                     tokio::time::sleep_until(until).await;
                     continue;
                 }

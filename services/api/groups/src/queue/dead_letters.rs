@@ -1,4 +1,4 @@
-//! The stream of a queue's dead letters: publishes them, each once, finds them, and has them be tried anew.
+//! Publishes a queue's dead letters exactly once, looks them up, and redrives them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,41 +25,42 @@ use meridian_gateway::publish::batch::{Awaited, Sender, batch_error};
 use meridian_gateway::publish::limits::limits_of;
 use meridian_reads::lane_read::{LaneBatch, damaged};
 
-/// Dead letters of a batch.
+/// Maximum number of dead letters in one batch.
 const AT_ONCE: usize = 100;
 const STORED_WITHIN: Duration = Duration::from_secs(10);
 const KNOWN_WITHIN: Duration = Duration::from_secs(5);
-/// How often it is looked whether the queue knows by now that a letter is stored.
+/// Interval at which a redrive checks whether the queue has recorded a dead letter as stored.
 const EARLY: Duration = Duration::from_millis(50);
 const KEPT_FOR: Duration = Duration::from_secs(14 * 24 * 3600);
 
-/// A dead letter, and the key that its event has.
+/// A dead letter read from its stream, with the key of its event.
 struct Found {
     letter: Letter,
     key: Option<Bytes>,
-    /// The letter has the whole content of the event.
+    /// Whether the dead letter contains the entire original event.
     is_complete: bool,
 }
 
-/// A call that has dead letters be tried anew.
+/// The parameters of one redrive request.
 struct Call {
     id: Bytes,
     most: u32,
-    /// Where the lanes begin of the queue's stream.
+    /// The first retained offset of each lane of the queue's stream.
     begins: BTreeMap<Lane, Offset>,
-    /// How long letters are waited for that the queue does not know yet.
+    /// Deadline for waiting on dead letters that the queue has not yet recorded as stored.
     patient_until: Instant,
 }
 
 impl Call {
-    /// Whether the queue's stream has dropped this event.
+    /// Returns whether this event is no longer retained in the queue's stream.
     fn is_dropped(&self, place: Place) -> bool {
         self.begins.get(&place.lane).is_none_or(|begin| place.offset < *begin)
     }
 }
 
 impl Desk {
-    /// Whether every node can hand out an event from its dead letter. Release 0.2.0 would report such a job as done.
+    /// Raises the feature level so that events can be delivered from their dead letters. Returns false if a node is too
+    /// old: release 0.2.0 would report such a job as done.
     async fn enable_redrive_from_letters(&self) -> Result<bool, ApiError> {
         match Box::pin(self.manager.gateway().raise_feature_level(FeatureLevel::V0_3)).await {
             Err(error) if error.reason == Reason::CatalogRefused => Ok(false),
@@ -67,7 +68,8 @@ impl Desk {
         }
     }
 
-    /// Publishes the next dead letters. They were kept as a batch of a producer before, so that a second try stores nothing twice.
+    /// Publishes the next batch of dead letters. The batch and its producer sequence are persisted first, so that a
+    /// retry stores no duplicates.
     pub async fn bury(&self) -> Result<(), ApiError> {
         let ((dying, last, name), mut ticket) = self.change(|work, _| {
             let queue = &work.queue;
@@ -81,7 +83,7 @@ impl Desk {
                 None => return self.change(|work, _| work.queue.bury(None)).map(drop),
             },
         };
-        // What was to be published together before is again.
+        // A retried batch must contain the same dead letters as before.
         let most = if before.is_none() { FULL_BYTES } else { usize::MAX };
         let places = letters.iter().map(|letter| letter.place).collect();
         let Contents { found, late, left } = self.contents(places, most).await;
@@ -96,7 +98,7 @@ impl Desk {
         }
         let (producer, sequence) = match (&before, last.filter(|last| last.stream == row.id)) {
             (Some(batch), _) => (batch.producer, batch.sequence),
-            // Each lane remembers its producers for good: one is enough.
+            // Lanes remember their producers permanently, so one producer id is reused.
             (None, Some(last)) => (last.producer, last.sequence.plus(last.letters.len() as u32)),
             (None, None) => (self.manager.gateway().producers().next()?, Sequence::ZERO),
         };
@@ -107,7 +109,7 @@ impl Desk {
         let limits = limits_of(self.manager.gateway(), &row, Sender::Client(None));
         let encoded = if before.is_none() { draft.encode(limits) } else { draft.encode_again(limits) };
         let (encoded, count) = encoded.map_err(batch_error)?;
-        // Its events are not held while the batch is stored.
+        // Free the events before waiting for the batch to be stored.
         drop(draft);
         letters.truncate(count);
         let letters = letters.iter().map(|letter| (letter.place, letter.number)).collect();
@@ -115,7 +117,7 @@ impl Desk {
         if before.is_none() {
             ticket = self.change(|work, _| work.queue.bury(Some(batch.clone())))?.1;
         }
-        // Also of a batch that is tried again: the log may have been late the first time.
+        // A retried batch waits too, because persisting it may have timed out the first time.
         self.until_kept(ticket).await?;
         let awaited = Awaited { regions: 1, deadline: Instant::now() + STORED_WITHIN };
         let manager = &self.manager;
@@ -130,7 +132,8 @@ impl Desk {
                     error.reason,
                     Reason::OutOfSequence | Reason::ProducerExpired | Reason::ProducerFenced
                 ) {
-                    // The stream does not know this producer so: nothing of the batch is there, and another one publishes it.
+                    // The stream rejected this producer state, so nothing of the batch was stored. A new producer
+                    // publishes it.
                     self.change(|work, _| work.queue.bury(None))?;
                 }
                 Err(error)
@@ -138,12 +141,12 @@ impl Desk {
         }
     }
 
-    /// The queue's stream, unless it was deleted.
+    /// Returns the queue's stream, or `None` if it was deleted.
     pub(super) fn own_stream(&self) -> Option<Arc<StreamRow>> {
         self.manager.catalog().state().stream(self.id.stream).cloned()
     }
 
-    /// The stream for dead letters, if it is there.
+    /// Returns the dead-letter stream if it exists.
     async fn known_dead_stream(&self, name: &StreamName) -> Result<Option<Arc<StreamRow>>, ApiError> {
         let catalog = self.manager.catalog();
         let find = || {
@@ -154,14 +157,14 @@ impl Desk {
         if let Some(row) = find() {
             return Ok(Some(row));
         }
-        // It may have been made at another node.
+        // The stream may have been created through another node.
         Box::pin(catalog.confirm_current()).await.map_err(|error| {
             ApiError::new(Reason::CatalogUnavailable, format!("cannot query the catalog: {error}"))
         })?;
         Ok(find())
     }
 
-    /// The same; it is made where it is not there.
+    /// Returns the dead-letter stream, creating it if necessary.
     async fn dead_stream(&self, name: &str) -> Result<Arc<StreamRow>, ApiError> {
         let name = stream_name(name)?;
         if let Some(row) = self.known_dead_stream(&name).await? {
@@ -187,7 +190,7 @@ impl Desk {
         }
     }
 
-    /// The streams that have dead letters of the queue, the first one first. The last one gets the next.
+    /// Returns the streams that contain the queue's dead letters, oldest first. New dead letters go to the last one.
     async fn graves(&self) -> Result<Vec<Arc<StreamRow>>, ApiError> {
         let ((name, graves), _) =
             self.change(|work, _| (work.queue.settings.dead_letters.clone(), work.queue.graves()))?;
@@ -198,7 +201,8 @@ impl Desk {
         Ok(before.chain(next.clone()).collect())
     }
 
-    /// The lanes that may have the queue's dead letters: this region's, and those of regions in which a global queue was active before.
+    /// Returns the lanes that may contain the queue's dead letters: this region's, and those of regions in which a
+    /// global queue was active before.
     fn dead_lanes(&self, grave: &Grave) -> BTreeSet<Lane> {
         let (state, home) = (self.manager.catalog().state(), self.manager.host().home());
         let origins = state.region(home.region).into_iter().flat_map(|region| region.origins());
@@ -210,7 +214,8 @@ impl Desk {
         self.change(|work, _| work.queue.grave(stream)).map(|(grave, _)| grave)
     }
 
-    /// The next events of a lane of dead letters, each with the offset behind it. Empty: those were all.
+    /// Reads the next events of a dead-letter lane, each with the offset that follows it. The result is empty at the
+    /// end of the lane.
     async fn read_letters(&self, lane: Lane, from: Offset) -> Result<Vec<(Offset, Option<Found>)>, ApiError> {
         let (batches, end, _room) = self.manager.read_batches(lane, from).await?;
         if from >= end {
@@ -220,7 +225,7 @@ impl Desk {
         let (stream, group, created) = (self.id.stream, self.id.name.clone(), self.created);
         let grave = self.grave(lane.stream)?;
         let is_own = move |letter: &Letter, offset: Offset, stored: Timestamp| {
-            // One of this name may have been there before, and deleted.
+            // A deleted queue with the same name may have written earlier dead letters.
             letter.place.lane.stream == stream
                 && letter.group == group
                 && stored >= created
@@ -251,7 +256,7 @@ impl Desk {
         Ok(())
     }
 
-    /// The dead letter of an event, if it was not driven again since.
+    /// Returns the dead letter of an event, unless it has been redriven.
     pub async fn find_letter(&self, place: Place) -> Result<Option<Letter>, ApiError> {
         let mut found = None;
         for row in self.graves().await? {
@@ -285,7 +290,8 @@ impl Desk {
         }
     }
 
-    /// Has dead letters be tried anew, from where they were last driven. A call that comes again goes on, and has the same answer.
+    /// Redrives dead letters, starting where the last redrive stopped. A retried request resumes its work and gets the
+    /// same response.
     pub async fn redrive(&self, request: &v1::RedriveRequest) -> Result<v1::RedriveResponse, ApiError> {
         let id = Some(request.call_id.clone()).filter(|id| !id.is_empty());
         let call = Call {
@@ -311,7 +317,7 @@ impl Desk {
         Ok(v1::RedriveResponse { redriven: told.redriven, gone: told.gone })
     }
 
-    /// The same of a lane. False: no more are driven now.
+    /// Redrives the dead letters of one lane. Returns false if the redrive must stop.
     async fn redrive_lane(&self, lane: Lane, call: &Call) -> Result<bool, ApiError> {
         loop {
             let (driven, _) = self.change(|work, _| work.queue.driven(lane.stream))?;
@@ -339,7 +345,7 @@ impl Desk {
             self.cell.free.notify_one();
             self.until_kept(ticket).await?;
             match next {
-                // Otherwise somebody else has driven these.
+                // `None` means that another request has redriven these dead letters.
                 None | Some(Next::More) => {}
                 Some(Next::Early) if Instant::now() < call.patient_until => tokio::time::sleep(EARLY).await,
                 Some(Next::Early | Next::Over) => return Ok(false),
@@ -347,23 +353,24 @@ impl Desk {
         }
     }
 
-    /// Updates the counts of lost events and of dead letters: their streams may have dropped some. Where nobody tells that now, it is as it was.
+    /// Updates the counts of lost events and dead letters, since retention may have deleted some. A count stays
+    /// unchanged if its stream is unreachable.
     pub async fn count_letters(&self) {
         self.manager.refresh_retention(&self.cell).await;
         Box::pin(self.manager.skip_hidden_events(&self.coordinator, &self.id, &self.cell)).await;
         self.recount_letters().await;
         let Ok((graves, _)) = self.change(|work, _| work.queue.graves()) else { return };
         for stream in graves {
-            // None are there of a stream that was deleted.
+            // A deleted stream has no lanes.
             let lanes = self.begins(stream).await.unwrap_or_default();
             if !lanes.is_empty() {
-                // If the queue was deleted meanwhile, nobody has to know.
+                // The update is irrelevant if the queue was deleted meanwhile.
                 let _ = self.change(|work, _| work.queue.begins(stream, &lanes));
             }
         }
     }
 
-    /// Where the lanes of a stream begin that the region has.
+    /// Returns the first offset of each lane of a stream in this region.
     async fn begins(&self, stream: StreamId) -> Result<BTreeMap<Lane, Offset>, ApiError> {
         let extents = self.manager.queue_extents(stream).await?;
         Ok(extents.iter().map(|extent| (extent.lane, extent.start)).collect())
@@ -374,7 +381,7 @@ fn stream_name(name: &str) -> Result<StreamName, ApiError> {
     StreamName::new(name).map_err(|error| ApiError::new(Reason::BadName, error.to_string()))
 }
 
-/// Where a batch went, and the offset behind it.
+/// Returns the lane of a published batch and the offset that follows the batch.
 fn end_of(published: &v1::PublishedBatch) -> Result<(Lane, Offset), ApiError> {
     let first = published.first.as_ref().and_then(|first| Some((first.lane.as_ref()?, first.offset)));
     let nowhere =
@@ -392,7 +399,7 @@ fn letters_in(
     let mut letters = Vec::new();
     for batch in batches {
         let (base, next, stored) = (batch.base, batch.next(), Hlc(batch.hlc).time());
-        // Others may write to this stream too.
+        // Other producers may write to this stream too.
         if batch.events == 0 || batch.is_hidden() {
             letters.push((next, None));
             continue;

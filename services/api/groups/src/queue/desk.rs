@@ -1,4 +1,4 @@
-//! A queue in one of its terms, for all who work on it: calls, and the tasks that read its stream and watch its times.
+//! Defines the handle through which requests and background tasks access a queue, and the encoding of leases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,27 +20,28 @@ use crate::queue::transactions::kept_by_transaction;
 use crate::runtime::coordinator::{Cell, Coordinator, Work};
 use crate::runtime::keeper::Ticket;
 
-/// hash of the queue's name u32 ‖ stream u64 ‖ partition u32 ‖ origin u32 ‖ offset u64 ‖ number of the lease u64, all big-endian.
+/// Size of an encoded lease: queue name hash u32 ‖ stream u64 ‖ partition u32 ‖ origin u32 ‖ offset u64 ‖ lease number
+/// u64, all big-endian.
 const LEASE_BYTES: usize = 36;
 
-/// See the module.
+/// A handle to a queue, valid for one term.
 #[derive(Clone)]
 pub struct Desk {
-    /// The node's own: what may be done was looked at where the call came in.
+    /// Acts as the node itself. Permissions were checked on the node that received the request.
     pub manager: GroupManager,
     pub coordinator: Arc<Coordinator>,
     pub cell: Arc<Cell>,
     pub id: GroupId,
     pub term: u64,
-    /// When the queue was made.
+    /// The queue's creation time.
     pub created: Timestamp,
 }
 
 impl Desk {
-    /// Looks at the queue or changes it, and has the log keep what has changed: with the ticket it is known when it has.
+    /// Runs a closure on the queue and writes any changes to the log. The ticket tells when they are persisted.
     ///
     /// # Errors
-    /// NOT_LEADER; GROUP_NOT_FOUND: it was deleted, or begins anew.
+    /// NOT_LEADER if this node is no longer the coordinator. GROUP_NOT_FOUND if the queue was deleted or reset.
     pub fn change<T>(&self, change: impl FnOnce(&mut Work, Now) -> T) -> Result<(T, Ticket), ApiError> {
         let mut guard = self.cell.lock().ok_or_else(not_leader)?;
         let (state, now) = (&mut *guard, self.manager.now());
@@ -54,7 +55,7 @@ impl Desk {
         self.coordinator.keeper.until_kept(ticket).await.map_err(not_kept)
     }
 
-    /// What workers say of their events: all of it in one frame.
+    /// Applies a worker's settlements and persists them in one frame.
     pub async fn settle(&self, request: &v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
         let state = self.manager.catalog().state();
         let read = |said| read_settlement(&self.id, said, |stream| state.is_deleted(stream));
@@ -73,7 +74,7 @@ impl Desk {
         Ok(v1::SettleResponse { leases: settled.into_iter().map(told).collect() })
     }
 
-    /// Where an event is, and why.
+    /// Returns the state of an event in the queue, with the reason for it.
     pub async fn look_up(
         &self,
         request: &v1::GetQueuedEventRequest,
@@ -90,7 +91,7 @@ impl Desk {
         })?;
         self.until_kept(ticket).await?;
         let shown = self.unless_before(place, shown);
-        // What the queue is not given seems to it to wait, and later to be done.
+        // An offset that a transaction hides from the queue appears as waiting, and later as done.
         if matches!(shown.state(), State::Waiting | State::Done)
             && shown.tries == 0
             && shown.reason.is_empty()
@@ -108,7 +109,7 @@ impl Desk {
                 }),
                 None => Ok(shown),
             },
-            // It was never tried: the queue need not know it.
+            // The event was never delivered, so the queue may not be tracking it.
             State::Waiting if shown.tries == 0 && !is_redriven => {
                 let Some((_, hlc)) = self.manager.gateway().find_frame(place.lane, place.offset).await?
                 else {
@@ -128,7 +129,8 @@ impl Desk {
         }
     }
 
-    /// An event that the queue begins behind counts as settled, and was never done by it: says so.
+    /// Adds a reason if the event precedes the queue's start. Such an event counts as settled although it was never
+    /// processed.
     fn unless_before(&self, place: Place, shown: v1::GetQueuedEventResponse) -> v1::GetQueuedEventResponse {
         let begins = self.cell.lock().and_then(|state| {
             let start = &state.group.as_ref()?.start;
@@ -150,7 +152,7 @@ pub(crate) fn lease_lost() -> ApiError {
     ApiError::new(Reason::LeaseLost, message)
 }
 
-/// What a worker shows to settle an event.
+/// Encodes the token that a worker presents to settle an event.
 pub(super) fn lease_of(queue: &GroupId, place: Place, number: u64) -> Vec<u8> {
     let Place { lane, offset } = place;
     let mut lease = Vec::with_capacity(LEASE_BYTES);
@@ -163,7 +165,7 @@ pub(super) fn lease_of(queue: &GroupId, place: Place, number: u64) -> Vec<u8> {
     lease
 }
 
-/// The inverse, with the hash of its queue's name.
+/// Decodes a lease into the hash of the queue's name, the event's position and the lease number.
 fn read_lease(mut lease: &[u8]) -> Option<(u32, Place, u64)> {
     (lease.len() == LEASE_BYTES).then(|| {
         let (queue, stream, partition) = (lease.get_u32(), StreamId(lease.get_u64()), lease.get_u32().into());
@@ -172,10 +174,10 @@ fn read_lease(mut lease: &[u8]) -> Option<(u32, Place, u64)> {
     })
 }
 
-/// What is said of an event. A lease of a stream that was deleted is no mistake: it is lost.
+/// Parses and validates a settlement. A lease from a deleted stream is accepted here and later reported as lost.
 ///
 /// # Errors
-/// INVALID_ARGUMENT.
+/// INVALID_ARGUMENT if the lease or the outcome is invalid.
 fn read_settlement(
     queue: &GroupId,
     said: &v1::Settlement,

@@ -1,4 +1,4 @@
-//! Reads single events by their offsets: those that are tried again.
+//! Reads individual events by offset, for redelivery and for dead letters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,22 +16,22 @@ use meridian_reads::anywhere::read_anywhere;
 use meridian_reads::lane_read::{LaneBatch, LaneRead, damaged, read_with_room};
 use meridian_reads::peers::PeerError;
 
-/// Read at once; a larger batch comes whole.
+/// Size of one read. A larger batch is returned whole.
 const READ_BYTES: usize = 128 * 1024;
 
-/// Events that were asked for. Of those that are missing nobody has any.
+/// The result of fetching events. A requested event that no field accounts for no longer exists.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     pub found: BTreeMap<Place, Content>,
     /// Lanes that cannot be read now.
     pub late: BTreeSet<Lane>,
-    /// Events that were not looked for: the others are as much as was wanted.
+    /// Events that were not read because the byte limit was reached.
     pub left: BTreeSet<Place>,
 }
 
 impl Desk {
-    /// Reads events of the queue's stream: about so many bytes, and one event at least. A redriven event that the stream has dropped is read from
-    /// its dead letter.
+    /// Reads events of the queue's stream, up to about `max_bytes` but at least one. A redriven event that the stream
+    /// no longer retains is read from its dead letter.
     pub(super) async fn contents(&self, mut places: Vec<Place>, bytes: usize) -> Contents {
         let mut contents = self.read_places(&places, bytes).await;
         places.retain(|place| !contents.found.contains_key(place) && !contents.left.contains(place));
@@ -85,13 +85,14 @@ impl Desk {
 }
 
 impl GroupManager {
-    /// Batches of a lane from an offset on, from whichever node of the region serves it, and its end.
+    /// Reads batches of a lane from any node of the region that serves it. Also returns the lane's end.
     pub(super) async fn read_batches(&self, lane: Lane, from: Offset) -> Result<LaneRead, ApiError> {
         let read = || read_anywhere(self.reads(), lane, from, READ_BYTES);
         read_with_room(&self.gateway().budgets().delivery, READ_BYTES, read).await
     }
 
-    /// Events of a lane, until they have so many bytes, and the offsets that are left then. Events that nobody keeps are in neither.
+    /// Reads events of a lane until they total `max_bytes`, and returns them with the offsets not yet read. Events that
+    /// no region retains are in neither set.
     async fn events_at(
         &self,
         lane: Lane,
@@ -125,7 +126,7 @@ impl GroupManager {
         Ok((found, wanted))
     }
 
-    /// The same of events that this region has lost, or never had.
+    /// Reads from other regions the events that this region no longer has, or never had.
     async fn events_elsewhere(
         &self,
         lane: Lane,
@@ -169,7 +170,7 @@ impl GroupManager {
             .any(|node| self.reads().is_elsewhere(node.id) && self.reads().silent_nodes().has(node.id))
     }
 
-    /// Takes events out of batches, which are decompressed one after the other.
+    /// Extracts the events at the given offsets, decompressing one batch at a time.
     async fn open_batches(
         &self,
         lane: Lane,

@@ -13,7 +13,8 @@ pub(crate) fn exposes_dead_letters(manager: &GroupManager, row: &StreamRow, dead
     tenant.is_some_and(|tenant| is_exposed(state.access().grants(), &tenant.name, &row.name, dead_letters))
 }
 
-/// Whether the name lies under a prefix that was granted to a principal who may not read `stream`. A grant on exactly this name is deliberate.
+/// Returns whether `dead_letters` matches a prefix that was granted to a principal who may not read `stream`. A grant
+/// on the exact name is considered deliberate.
 fn is_exposed(grants: &Grants, tenant: &TenantName, stream: &StreamName, dead_letters: &str) -> bool {
     let source = Resource::Stream(tenant.clone(), stream.clone());
     grants.iter_after(None).any(|grant| {

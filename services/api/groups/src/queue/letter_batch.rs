@@ -1,4 +1,5 @@
-//! Dead letters as a batch, each with as much of its event as their stream takes. Pure.
+//! Encodes dead letters as a batch, each with as much of its event as the dead-letter stream's limits allow. Performs
+//! no I/O.
 
 use std::collections::BTreeMap;
 
@@ -10,26 +11,27 @@ use meridian_coordination::queue::letters::{Condemned, is_letter_header, letter_
 use meridian_types::Timestamp;
 use meridian_wire::v1;
 
-/// No more are added to a batch of this size.
+/// No more dead letters are added once a batch reaches this size.
 pub(super) const FULL_BYTES: usize = 4 << 20;
-/// The longest key of an event that has no room for more.
+/// Maximum size of the key that is retained when an event is too large to include whole.
 const KEY_BYTES: usize = 512 * 1024;
-/// Names the parts of its event that a dead letter lacks: they were too large, or the stream had dropped the event.
+/// Header that lists the parts of the event that a dead letter omits, because they were too large or no longer
+/// retained.
 const LEFT_OUT: &str = "meridian-dead-left-out";
 
-/// Dead letters that are to be published.
+/// Dead letters that are about to be encoded and published.
 pub(super) struct Draft<'a> {
     /// The name of the queue's stream.
     pub stream: &'a str,
     pub queue: &'a str,
     pub producer: Producer,
     pub letters: &'a [Condemned],
-    /// Those of their events that are still kept.
+    /// The original events that are still retained.
     pub events: BTreeMap<Place, Event>,
 }
 
 impl Draft<'_> {
-    /// A batch of the first letters, and how many they are.
+    /// Encodes as many dead letters as fit into one batch, and returns the batch and their number.
     pub fn encode(&self, limits: Limits) -> Result<(Bytes, usize), BatchError> {
         let mut batch = BatchBuilder::new(Codec::None).with_limits(limits).with_producer(self.producer);
         let mut count = 0;
@@ -53,7 +55,7 @@ impl Draft<'_> {
                     bare.headers.push(left_out);
                     batch.push(&bare)?;
                 }
-                // A large one begins the next batch.
+                // A dead letter that does not fit starts the next batch.
                 Err(error) if error.is_full() && count > 0 => break,
                 pushed => pushed?,
             }
@@ -62,7 +64,8 @@ impl Draft<'_> {
         Ok((batch.build()?, count))
     }
 
-    /// The same of letters that were one batch before. They stay one, or they might be stored twice: also where the limit has risen since.
+    /// Encodes a batch for a retry. The dead letters must stay in one batch, even if the size limit has risen since, or
+    /// they might be stored twice.
     pub fn encode_again(&self, limits: Limits) -> Result<(Bytes, usize), BatchError> {
         let (batch, count) = self.encode(limits)?;
         if count == self.letters.len() { Ok((batch, count)) } else { self.encode(Limits::DEFAULT) }
@@ -79,13 +82,14 @@ pub(super) fn event_of(Content { event, .. }: Content) -> Event {
     }
 }
 
-/// Whether a dead letter has the whole content of its event. Release 0.2.0 wrote empty letters for dropped events without marking them.
+/// Returns whether a dead letter contains its entire event. Release 0.2.0 wrote empty dead letters for expired events
+/// without marking them.
 pub(super) fn is_complete(letter: &Event) -> bool {
     (letter.key.is_some() || letter.value.is_some())
         && letter.headers.iter().all(|header| header.key != LEFT_OUT)
 }
 
-/// The event at `place`, as its dead letter has it.
+/// Reconstructs the event at `position` from its dead letter. `None` if the dead letter is incomplete.
 pub(super) fn original_of(mut letter: Content, place: Place) -> Option<Content> {
     if !is_complete(&event_of(letter.clone())) {
         return None;
@@ -104,7 +108,8 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Of events with values of so many MiB, under a limit of so many: what each letter of the batch has of its value.
+    /// Encodes events with the given value sizes under `limit`, and returns the value size of each dead letter in the
+    /// batch. Sizes are in MiB.
     fn kept(values: &[usize], limit: usize, is_again: bool) -> Vec<Option<usize>> {
         let letter = |offset| {
             let place = Place { lane: Lane::default(), offset: Offset(offset) };

@@ -1,4 +1,4 @@
-//! Brings queues back from their rows, a part at a time: a large one does not fit into memory twice, nor one for which the node has no room.
+//! Restores queues from their stored rows, page by page. A large queue may not fit into memory twice, or at all.
 
 use std::sync::Arc;
 
@@ -14,12 +14,12 @@ use crate::manager::GroupManager;
 use crate::runtime::memory::{Memory, Share};
 use meridian_reads::kept_rows::Wanted;
 
-/// So many of a queue's rows fit into a message in any case.
+/// Rows per page. This many rows of a queue always fit into one message.
 const ROWS_AT_ONCE: usize = 100;
-/// A queue with less under way comes into memory for as long as groups do.
+/// A queue with less in-flight state than this is loaded under the same memory limit as a consumer group.
 const SMALL_BYTES: usize = 64 << 10;
 
-/// Rows of a shard whose keys begin alike.
+/// Pages through the rows of a shard whose keys share a prefix.
 struct Rows {
     shard: ShardId,
     prefix: Vec<u8>,
@@ -32,7 +32,7 @@ impl Rows {
         Self { shard, prefix, after: None, is_over: false }
     }
 
-    /// The next part; none: those were all.
+    /// Returns the next page, or `None` after the last.
     async fn next(&mut self, manager: &GroupManager) -> Result<Option<Vec<KeptRow>>, ApiError> {
         if self.is_over {
             return Ok(None);
@@ -54,10 +54,10 @@ impl Rows {
     }
 }
 
-/// A queue as a shard's log has it.
+/// Restores a queue from a shard's log.
 ///
 /// # Errors
-/// SHARD_UNREACHABLE; OVERLOADED: there is no room for it.
+/// SHARD_UNREACHABLE if the log cannot be read. OVERLOADED if there is not enough memory for the queue.
 pub(crate) async fn restore_queue(
     manager: &GroupManager,
     begins: (Settings, u64, Cursor),
@@ -76,6 +76,6 @@ pub(crate) async fn restore_queue(
             }
         }
     }
-    // With a million events that takes a moment.
+    // This can be slow for a queue with a million events.
     tokio::task::spawn_blocking(move || restoring.finish()).await.map_err(|_| manager.not_ready())
 }

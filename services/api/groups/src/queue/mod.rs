@@ -1,7 +1,7 @@
-//! What the node does for a work queue that coordinates it.
+//! Coordinates work queues: reads the stream, leases events to workers, applies their settlements and publishes dead
+//! letters.
 //!
-//! Flows in: what workers want and say, and the stream. Flows out: leased events, once the log has kept that they are, and dead letters. Must never
-//! tell anybody what the log has not kept.
+//! A state change, such as a lease, is reported only after the log has persisted it.
 
 pub mod care;
 mod dead_letters;

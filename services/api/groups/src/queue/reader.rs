@@ -1,4 +1,5 @@
-//! Reads the stream for a queue while workers want events: as a subscriber, so that new lanes, other nodes, gaps and repairs are met as for all.
+//! Reads a queue's stream while workers request events. It uses an ordinary subscription, which handles new lanes,
+//! remote nodes, gaps and repairs.
 
 use std::time::Duration;
 
@@ -16,12 +17,13 @@ use super::desk::Desk;
 use crate::runtime::coordinator::Work;
 use meridian_gateway::subscribe::subscription::{Order, open_at_once};
 
-/// Longer than a worker may wait for an event.
+/// The reader stops after this long without a request. Longer than a worker may wait for an event.
 const UNASKED_AT_MOST: Duration = Duration::from_secs(30);
-/// How long a subscription is held whose events nobody takes: it would be cut off some day.
+/// The subscription is closed after the buffer has been full for this long, since it would eventually be disconnected
+/// as a slow consumer.
 const FULL_AT_MOST: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Read at once.
+/// Flow-control credit of the subscription.
 const CREDIT: u64 = 256 * 1024;
 /// A key-ordered queue needs the next events of all lanes at once, so they share the credit. Each gets at least this much.
 const MIN_MERGE_CREDIT: u64 = 8 * 1024;
@@ -32,7 +34,7 @@ struct KnownEnds {
     latest: Cursor,
 }
 
-/// Ends once no worker has wanted anything for a while.
+/// Reads the stream into the queue until no worker has requested events for `IDLE_TIMEOUT`.
 pub(super) async fn read(desk: Desk) {
     let mut ends =
         KnownEnds { previous: Cursor::start(desk.id.stream), latest: Cursor::start(desk.id.stream) };
@@ -42,12 +44,12 @@ pub(super) async fn read(desk: Desk) {
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }
-    // Who waits is to find out that another node has the queue, or that it begins anew.
+    // Wake waiting workers so that they notice if the queue has moved to another node or was reset.
     desk.cell.free.notify_waiters();
 }
 
 impl Desk {
-    /// Where to go on, once more is wanted; none: nobody asks.
+    /// Waits until the queue needs more events, and returns the cursor to read from. `None` if the reader should stop.
     async fn reads_from(&self) -> Option<Cursor> {
         loop {
             let looked = self.change(|work, now| {
@@ -67,7 +69,7 @@ impl Desk {
         }
     }
 
-    /// What the queue wants, or nothing where the node has no room for more.
+    /// Returns the queue's demand for events, which is none while the node's memory budget is exhausted.
     fn wants(&self, work: &mut Work, now: Now) -> Wants {
         if self.coordinator.memory.is_full() { Wants::Nothing } else { work.queue.wants(now) }
     }
@@ -76,7 +78,7 @@ impl Desk {
         let _ = tokio::time::timeout(within, self.cell.taken.notified()).await;
     }
 
-    /// One subscription. It ends without an error where it is not wanted any more, or to be opened at another place.
+    /// Runs one subscription. Returns `Ok` if it is no longer needed or must be reopened at another position.
     async fn read_on(&self, from: Cursor, ends: &mut KnownEnds) -> Result<(), ApiError> {
         let (is_ordered, _) = self.change(|work, _| work.queue.settings.ordered_by_key)?;
         let partitions = self.own_stream().filter(|_| is_ordered).map_or(1, |row| row.settings.partitions);
@@ -112,7 +114,7 @@ impl Desk {
             let answer = tokio::select! {
                 biased;
                 answer = answers.next() => answer,
-                // The merge may now wait for a paused lane, or nobody may ask any more.
+                // The merge may now be waiting for a paused lane, or the workers may have left.
                 () = self.until_taken(LOOK_EVERY) => continue,
             };
             let Some((framed, _room)) = answer else {
@@ -128,7 +130,8 @@ impl Desk {
         }
     }
 
-    /// Tells a key-ordered queue how far all lanes go, unless it knows of every event that was stored before those that have arrived.
+    /// Gives a key-ordered queue the end offsets of all lanes, unless it already knows of every event stored before
+    /// those in `received`.
     async fn look_up_ends(
         &self,
         arrived: &[v1::SubscribeResponse],
@@ -156,7 +159,7 @@ impl Desk {
         Ok(())
     }
 
-    /// The stream's name, and its tenant's; none: it is gone.
+    /// Returns the names of the stream and its tenant, or `None` if either was deleted.
     fn stream_ref(&self) -> Option<v1::StreamRef> {
         let state = self.manager.catalog().state();
         let row = state.stream(self.id.stream)?;
@@ -197,7 +200,7 @@ impl Desk {
             Ok::<bool, ApiError>(has_caught_up)
         })?;
         if has_caught_up? {
-            // Who did not want to wait is told that there is nothing.
+            // Wake workers that did not ask to wait, so that they get an empty response.
             self.cell.free.notify_waiters();
         }
         self.cell.free.notify_one();
@@ -205,11 +208,11 @@ impl Desk {
     }
 }
 
-/// Messages as gRPC frames them, without a copy.
+/// Decodes gRPC-framed messages without copying.
 fn messages(mut framed: Bytes) -> Result<Vec<v1::SubscribeResponse>, ApiError> {
     let mut messages = Vec::new();
     while framed.len() >= GRPC_PREFIX {
-        // A flag for compression, which is not used within a node.
+        // Skip the compression flag. Messages within a node are never compressed.
         framed.advance(1);
         let len = framed.get_u32() as usize;
         if len > framed.len() {

@@ -1,4 +1,5 @@
-//! Leases events to a worker: once the log has kept that they are its, and only those that reach it.
+//! Leases events to a worker. Events are delivered only after their leases are persisted, and leases that do not reach
+//! the worker are released.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,18 +20,18 @@ use super::events_at::Contents;
 use crate::runtime::coordinator::Cell;
 use crate::runtime::keeper::Ticket;
 
-/// About how much an answer holds.
+/// No more events are added to a response once it reaches this size.
 const ANSWER_BYTES: usize = 2 << 20;
-/// With its last event it holds no more than this, unless that is its only one: so it is below 4 MiB, which is gRPC's default.
+/// Maximum size of a response with more than one event. It is below gRPC's default limit of 4 MiB.
 const MOST_BYTES: usize = 7 << 19;
-/// How long who does not want to wait waits all the same where the stream was not read yet.
+/// Minimum wait for events while the reader has not caught up, even if the worker did not ask to wait.
 const BEGIN_WITHIN: Duration = Duration::from_secs(1);
-/// When an event is tried again that could not be read.
+/// Delay before an event that could not be read is retried.
 const AGAIN: Duration = Duration::from_secs(1);
-/// How often who waits looks whether the stream is there still.
+/// Interval at which a waiting request checks that the stream still exists.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Counts a worker as waiting, and has another one look for events when it leaves, however it does.
+/// Counts a worker as waiting. On drop, it wakes another waiting worker to check for events.
 struct PassOn(Arc<Cell>);
 
 impl PassOn {
@@ -47,7 +48,7 @@ impl Drop for PassOn {
     }
 }
 
-/// Events that are leased to a worker which has not got them yet. What is left when it leaves was not tried.
+/// Leases whose events have not been delivered yet. On drop, the remaining ones are released as untried.
 struct Claim<'a> {
     desk: &'a Desk,
     leases: BTreeMap<Place, u64>,
@@ -56,14 +57,14 @@ struct Claim<'a> {
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
         if !self.leases.is_empty() {
-            // Otherwise another coordinator has them.
+            // On failure, another coordinator owns the leases.
             let _ = self.desk.give_back(std::mem::take(&mut self.leases), Duration::ZERO);
         }
     }
 }
 
 impl Desk {
-    /// Events for a worker, or none once its patience is over. The service has checked the request.
+    /// Returns events for a worker, or none once its wait time has elapsed. The service has validated the request.
     pub async fn receive(&self, request: &v1::ReceiveRequest) -> Result<v1::ReceiveResponse, ApiError> {
         let _next = PassOn::new(&self.cell);
         let began = Instant::now();
@@ -77,7 +78,7 @@ impl Desk {
         };
         let mut was_isolating = false;
         loop {
-            // A worker that may be refused an event must not use up the wake-up of one that would get it.
+            // A worker that may not be eligible for an event must not consume the wake-up of one that is.
             let news = self.cell.free.notified(wish.lanes.are_all() && !was_isolating);
             self.begin(true)?;
             let ((leased, next_at, has_caught_up, stalled, is_isolating), ticket) =
@@ -99,7 +100,7 @@ impl Desk {
                 self.cell.free.pass_on();
                 continue;
             }
-            // Nothing more is read then, so nobody knows whether there is something.
+            // The reader pauses when memory is full, so the queue cannot be reported as empty.
             if self.coordinator.memory.is_full() {
                 return Err(self.coordinator.memory.full());
             }
@@ -120,14 +121,14 @@ impl Desk {
                 return Err(not_leader());
             }
             if self.manager.catalog().state().stream(self.id.stream).is_none() {
-                // There may be one of its name again, whose events the worker gets if it asks anew.
+                // The stream may have been recreated, in which case a retry receives its events.
                 let message = "the stream was deleted while the worker waited for its events";
                 return Err(ApiError::new(Reason::StreamNotFound, message).retry_after(RETRY_AFTER));
             }
         }
     }
 
-    /// The events themselves, once it is kept whose they are.
+    /// Returns the contents of leased events once their leases are persisted.
     async fn deliver(
         &self,
         mut leased: Vec<Leased>,
@@ -135,11 +136,11 @@ impl Desk {
     ) -> Result<Vec<v1::LeasedEvent>, ApiError> {
         let leases = leased.iter().map(|leased| (leased.place, leased.number)).collect();
         let mut claim = Claim { desk: self, leases };
-        // Their times are to be watched.
+        // The maintenance task must run to expire these leases.
         self.begin(true)?;
         let mut trimmed = BTreeMap::new();
         for Leased { place, content, .. } in &mut leased {
-            // It may have been read ahead before somebody trimmed it.
+            // The event may have been prefetched before it was trimmed.
             if place.offset
                 < *trimmed
                     .entry(place.lane)
@@ -157,7 +158,7 @@ impl Desk {
             (Vec::new(), 0, Vec::new(), BTreeMap::<Place, u64>::new());
         let now = std::time::Instant::now();
         for Leased { place, number, tries, until, content } in leased {
-            // Where the log was late another worker may have it by now.
+            // If persisting was slow, the lease may have expired and gone to another worker.
             if left.contains(&place) || until <= now {
                 continue;
             }
@@ -171,7 +172,7 @@ impl Desk {
                 continue;
             };
             if !has_room(bytes, content.bytes()) {
-                // No later one passes it.
+                // Mark the response as full, so that no later event overtakes this one.
                 bytes = ANSWER_BYTES;
                 continue;
             }
@@ -198,12 +199,12 @@ impl Desk {
         Ok(events)
     }
 
-    /// These were not tried.
+    /// Releases leases without counting them as delivery attempts.
     fn give_back(&self, leases: BTreeMap<Place, u64>, delay: Duration) -> Result<(), ApiError> {
         self.change(|work, now| {
             for (place, number) in leases {
                 let outcome = Outcome::GiveBack { delay: Some(delay), reason: String::new(), untried: true };
-                // Its time may be over already.
+                // The lease may have expired already.
                 let _ = work.queue.settle(place, number, outcome, now);
             }
         })?;
@@ -212,7 +213,7 @@ impl Desk {
     }
 }
 
-/// Whether an answer that holds so many bytes takes an event of so many.
+/// Returns whether another event fits into a response of the given size.
 const fn has_room(held: usize, event: usize) -> bool {
     held == 0 || (held < ANSWER_BYTES && held + event <= MOST_BYTES)
 }

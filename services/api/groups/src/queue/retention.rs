@@ -11,7 +11,8 @@ use crate::runtime::coordinator::{Cell, Coordinator};
 use meridian_reads::extents::Extent;
 
 impl GroupManager {
-    /// The first offset of each lane that a reachable region has. Other regions are asked only where this one begins after `needed`.
+    /// Returns the first offset of each lane that any reachable region retains. Other regions are queried only for
+    /// lanes that start after `needed` here.
     pub(super) async fn first_retained(&self, needed: &Cursor) -> Result<BTreeMap<Lane, Offset>, ApiError> {
         let extents = self.queue_extents(needed.stream).await?;
         let lacking = extents
@@ -33,13 +34,14 @@ impl GroupManager {
         Ok(extents.iter().map(first).collect())
     }
 
-    /// The extents of all lanes of a stream; none if it was deleted.
+    /// Returns the extents of all lanes of a stream, or none if it was deleted.
     pub(super) async fn queue_extents(&self, stream: StreamId) -> Result<Vec<Extent>, ApiError> {
         let Some(row) = self.catalog().state().stream(stream).cloned() else { return Ok(Vec::new()) };
         self.reads().extents(row.id, self.reads().shards_of_stream(&row), None).await
     }
 
-    /// A queue's start cursor. Lanes that `start` does not name begin at their first retained event: earlier events are not the queue's losses.
+    /// Returns a queue's start cursor. Lanes missing from `start` begin at their first retained event, so that earlier
+    /// events do not count as lost.
     pub(crate) async fn queue_start(&self, start: &Cursor) -> Result<Cursor, ApiError> {
         let mut start = start.clone();
         for (lane, first) in self.first_retained(&start).await? {
@@ -70,7 +72,8 @@ impl GroupManager {
         }
     }
 
-    /// Tells the queue in `cell`, if there is one, where its lanes begin. If that cannot be found out now, it keeps its last knowledge.
+    /// Updates the first retained offsets of the queue in `cell`, if there is one. If the lookup fails, the previous
+    /// values stay.
     pub async fn refresh_retention(&self, cell: &Cell) {
         let cursor = cell.lock().and_then(|state| Some(state.work.as_ref()?.queue.cursor()));
         let Some(cursor) = cursor else { return };

@@ -1,4 +1,5 @@
-//! What transactions have to do with an offset that somebody asks about. A queue knows nothing of them: it is given what is committed.
+//! Explains how transactions affect an offset that is looked up in a queue. The queue itself only sees committed
+//! events.
 
 use meridian_coordination::queue::jobs::Place;
 use meridian_storage::index::Fate;
@@ -8,7 +9,8 @@ use v1::get_queued_event_response::State;
 use crate::manager::GroupManager;
 use meridian_reads::lane_read::LaneBatch;
 
-/// Why no worker gets what is at a place, if a transaction is the reason and the lane can be read now.
+/// Returns why a transaction withholds the event at `position` from workers. `None` if no transaction does, or if the
+/// lane cannot be read.
 pub(super) async fn kept_by_transaction(
     manager: &GroupManager,
     place: Place,
@@ -30,7 +32,7 @@ pub(super) async fn kept_by_transaction(
     (first <= offset).then(|| v1::GetQueuedEventResponse { state, ..Default::default() })
 }
 
-/// Why nothing of a batch is ever handed out.
+/// Returns why a batch is never delivered, or `None` if it can be.
 fn no_event(batch: &LaneBatch) -> Option<&'static str> {
     match batch.fate {
         Fate::Aborted => Some("its transaction was aborted"),

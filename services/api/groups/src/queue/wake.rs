@@ -16,12 +16,12 @@ use super::super::find::until_applied;
 use super::super::refusals::not_leader;
 use crate::manager::GroupManager;
 
-/// How often it is looked whether the node leads something new.
+/// Interval between checks for newly led shards.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A shard without its majority does not hold up the others for longer.
+/// Limits how long a shard without a majority can delay the others.
 const WOKEN_WITHIN: Duration = Duration::from_secs(5);
 
-/// Does so for ever.
+/// Resumes the queues of each shard that this node starts to lead. Never returns.
 pub async fn keep_queues_going(manager: GroupManager) {
     let mut woken: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
     let mut looks = tokio::time::interval(LOOK_EVERY);
@@ -37,7 +37,7 @@ pub async fn keep_queues_going(manager: GroupManager) {
                 Ok(Ok(())) => {
                     woken.insert(shard.id, epoch);
                 }
-                // It is looked again.
+                // The next tick retries.
                 Ok(Err(error)) => {
                     tracing::debug!(shard = %shard.id, %error, "failed to resume queues; will retry")
                 }
@@ -63,9 +63,9 @@ async fn wake_queues(manager: &GroupManager, shard: ShardId) -> Result<(), ApiEr
             Err(error) if matches!(error.reason, Reason::NotLeader | Reason::NotReady) => {
                 return Err(error);
             }
-            // There may be some for the others.
+            // There may still be enough memory for the other queues.
             Err(error) if error.reason == Reason::Overloaded => without_room = Some(error),
-            // Where it fails otherwise its stream is gone, most likely, and nobody waits for it.
+            // Any other error most likely means that the stream was deleted, so no worker is waiting.
             _ => {}
         }
     }

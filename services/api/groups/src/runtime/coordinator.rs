@@ -1,7 +1,6 @@
-//! The groups and work queues that this node coordinates: those whose shards it leads.
+//! Holds the groups and work queues of the shards that this node leads, each behind its own lock.
 //!
-//! Flows in: leaderships, and what is asked of groups. Flows out: the groups in memory, each behind its own lock, with what of them is on its way
-//! into the log. Must never outlive a leadership, or go on after the log has refused something.
+//! A coordinator never outlives its leader epoch, and stops after a log write fails.
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicUsize;
@@ -23,32 +22,32 @@ use super::last_stored::LastStored;
 use super::memory::{Memory, Share, memory_of};
 use super::waiters::Waiters;
 
-/// How often it is looked whose session is over.
+/// Interval between checks for expired sessions.
 const TICK: Duration = Duration::from_millis(250);
-/// A group without members that nobody has asked for so long leaves the memory.
+/// A group without members is evicted from memory after this long without a request.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// Who works for a group.
+/// The region whose members currently consume for a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// Members of this region.
+    /// This region.
     Here,
-    /// Those of another one, and when that was last heard.
+    /// Another region, and when it was last known to be active.
     There(RegionId, Instant),
 }
 
-/// A work queue, and what this node does for it.
+/// A work queue and the state of the tasks that this node runs for it.
 pub struct Work {
     pub queue: Queue,
-    /// When a worker has last wanted something.
+    /// Time of the last request from a worker.
     pub asked: Instant,
-    /// The stream is read for it.
+    /// Whether a task is reading the stream for this queue.
     pub is_read: bool,
-    /// All that the region held was read at a time since then.
+    /// Whether the reader has caught up with this region's events at least once since it started.
     pub has_caught_up: bool,
-    /// The stalled transactions that its subscription last reported.
+    /// The stalled transactions that the queue's subscription last reported.
     pub stalled: Vec<meridian_wire::v1::StalledTransaction>,
-    /// Its leases, delays and dead letters are looked after.
+    /// Whether a task is handling the queue's lease expiry, delays and dead letters.
     pub is_attended: bool,
 }
 
@@ -59,24 +58,24 @@ impl Work {
     }
 }
 
-/// A group and what is on its way into the log.
+/// The in-memory state of a group, including changes that are not committed yet.
 pub struct State {
-    /// None: there is none, or another region has it.
+    /// `None` if the group does not exist or is active in another region.
     pub group: Option<Group>,
-    /// Where the group is a work queue.
+    /// Set if the group is a work queue.
     pub work: Option<Work>,
-    /// Members that have left, also while another region had the group.
+    /// Members that have left, including while the group was active in another region.
     pub departed: Departed,
-    /// The highest term that was ever seen of it.
+    /// The highest term seen for this group.
     pub term: u64,
     pub standing: Standing,
-    /// When other regions' rows were last looked at.
+    /// When the rows mirrored from other regions were last checked.
     pub compared: Instant,
-    /// When the other regions were last asked who has it.
+    /// When the other regions were last asked where the group is active.
     pub asked: Instant,
-    /// The last change.
+    /// Ticket of the most recent change.
     pub ticket: Ticket,
-    /// How many partitions the stream has, as it was last heard.
+    /// The stream's last known partition count.
     pub partitions: u32,
     used: Instant,
     share: Option<Share>,
@@ -102,18 +101,18 @@ impl State {
     }
 }
 
-/// The place of a group.
+/// A group's lazily loaded state and its wakeup signals.
 pub struct Cell {
     pub state: OnceCell<Mutex<State>>,
-    /// Told whenever anything has changed of who has what.
+    /// Notified whenever the membership or assignment changes.
     pub changed: watch::Sender<()>,
-    /// A worker may find an event now.
+    /// Wakes workers when an event may be available.
     pub free: Waiters,
-    /// Workers have taken what was read ahead.
+    /// Notified when workers take prefetched events.
     pub taken: Notify,
-    /// There is something new to look after.
+    /// Notified when the maintenance task has new work.
     pub due: Notify,
-    /// Workers that wait for events.
+    /// Number of workers waiting for events.
     pub waiting: AtomicUsize,
 }
 
@@ -125,7 +124,7 @@ impl Default for Cell {
 }
 
 impl Cell {
-    /// Once it is loaded.
+    /// Locks the state and marks it as used. Returns `None` if it is not loaded yet.
     pub fn lock(&self) -> Option<MutexGuard<'_, State>> {
         let mut state = self.state.get()?.lock();
         state.used = Instant::now();
@@ -133,40 +132,40 @@ impl Cell {
     }
 }
 
-/// The groups of a shard, during one leadership.
+/// Coordinates the groups of one shard for one leader epoch.
 pub struct Coordinator {
     pub leader: ShardHandle,
     epoch: LeaderEpoch,
     pub keeper: Keeper,
-    /// Of the whole node.
+    /// Shared by all coordinators on this node.
     pub memory: Arc<Memory>,
     pub last_stored: Arc<LastStored>,
     cells: Mutex<HashMap<GroupId, Arc<Cell>>>,
-    /// All that the shard keeps, once they are loaded.
+    /// The shard's transactions, loaded on first use.
     pub transactions: OnceCell<Mutex<Transactions>>,
-    /// Told whenever one has ended everywhere.
+    /// Notified when a transaction has ended on all its participants.
     pub transaction_ends: watch::Sender<()>,
     /// Locked between reading the version of a Kafka membership row and queueing its replacement.
     pub kafka_writes: tokio::sync::Mutex<()>,
 }
 
 impl Coordinator {
-    /// A group's place.
+    /// Returns the group's cell, creating an empty one if necessary.
     pub fn cell(&self, id: &GroupId) -> Arc<Cell> {
         self.cells.lock().entry(id.clone()).or_default().clone()
     }
 
-    /// The groups in memory.
+    /// Returns all groups in memory.
     pub fn cells(&self) -> Vec<(GroupId, Arc<Cell>)> {
         self.cells.lock().iter().map(|(id, cell)| (id.clone(), cell.clone())).collect()
     }
 
-    /// Has the log keep the group's own row, with what has changed in its queue.
+    /// Queues the group's row and its queue's changed rows for the log.
     pub fn keep_group(&self, id: &GroupId, state: &mut State, cell: &Cell) {
         if let Some(group) = &state.group {
             state.term = group.rank();
             let mut rows = vec![group.row(id)];
-            // Together: rows of a queue that has another term than its group do not count.
+            // Write them together: queue rows are ignored if their term differs from the group's.
             rows.extend(state.work.iter_mut().flat_map(|work| work.queue.take_rows(id)));
             state.ticket = self.keeper.keep(rows);
             self.count(state);
@@ -174,7 +173,7 @@ impl Coordinator {
         }
     }
 
-    /// Has the log keep what has changed in a queue.
+    /// Queues the changed rows of a work queue for the log.
     pub fn keep_work(&self, id: &GroupId, state: &mut State) {
         let rows = state.work.as_mut().map_or_else(Vec::new, |work| work.queue.take_rows(id));
         if !rows.is_empty() {
@@ -183,15 +182,15 @@ impl Coordinator {
         self.count(state);
     }
 
-    /// Notes how much memory a group takes by now.
+    /// Updates the group's memory reservation to its current size.
     fn count(&self, state: &mut State) {
         let queue = state.work.as_ref().map_or(0, |work| work.queue.memory());
         let bytes = memory_of(state.group.as_ref()) + queue;
         state.share.get_or_insert_with(|| Share::new(&self.memory)).set(bytes);
     }
 
-    /// Waits until a majority has said, since this was asked, that no other node coordinates these groups: one that is cut off from it does not
-    /// hear of its successor, which gives partitions to others once their members' sessions are over there.
+    /// Waits until a majority confirms, after this call began, that this node still leads the shard. A partitioned
+    /// leader is unaware of its successor, which reassigns partitions once the members' sessions expire there.
     pub async fn until_confirmed(&self) -> Result<(), NotKept> {
         match tokio::time::timeout(KEPT_WITHIN, self.leader.read()).await {
             Ok(Ok(_)) if !self.is_over() => Ok(()),
@@ -200,16 +199,16 @@ impl Coordinator {
         }
     }
 
-    /// Whether another one coordinates these groups by now.
+    /// Whether this coordinator has lost its leadership or failed to write to the log.
     pub fn is_over(&self) -> bool {
         self.keeper.has_failed() || self.leader.progress().leads != Some(self.epoch)
     }
 
-    /// Looks whose session is over, and which groups nobody needs in memory. False: there are none.
+    /// Expires sessions and evicts idle groups. Returns `false` if nothing remains in memory.
     fn tick(&self, now: Now) -> bool {
         for (id, cell) in self.cells() {
             let Some(state) = cell.state.get() else {
-                // It is being loaded, or could not be and nobody asks any more.
+                // The group is still loading, or loading failed and no request is waiting for it.
                 self.remove_unused(&id, &cell);
                 continue;
             };
@@ -234,15 +233,15 @@ impl Coordinator {
         self.has_any()
     }
 
-    /// Whether it has groups or transactions in memory.
+    /// Whether any groups or transactions are in memory.
     fn has_any(&self) -> bool {
         !self.cells.lock().is_empty() || self.transactions.get().is_some_and(|table| !table.lock().is_empty())
     }
 
-    /// Forgets a place that nobody has but the caller and the map.
+    /// Evicts a cell that only the caller and the map refer to.
     fn remove_unused(&self, id: &GroupId, cell: &Arc<Cell>) {
         let mut cells = self.cells.lock();
-        // Whoever had it until now may have changed something.
+        // The last holder may have made a change that is not committed yet.
         let is_kept = || cell.state.get().is_none_or(|state| self.keeper.has_kept(state.lock().ticket));
         if Arc::strong_count(cell) == 2 && is_kept() {
             cells.remove(id);
@@ -250,7 +249,7 @@ impl Coordinator {
     }
 }
 
-/// See the module.
+/// The coordinators of all shards that this node leads.
 pub struct Coordinators {
     clock: Arc<dyn Clock>,
     memory: Arc<Memory>,
@@ -259,20 +258,20 @@ pub struct Coordinators {
 }
 
 impl Coordinators {
-    /// Their groups and queues take about so much memory.
+    /// `memory_bytes` is the approximate memory limit for all groups and queues.
     pub fn new(clock: Arc<dyn Clock>, last_stored: LastStored, memory_bytes: u64) -> Self {
         let memory = Memory::new(memory_bytes);
         Self { clock, memory, last_stored: Arc::new(last_stored), by_shard: Arc::default() }
     }
 
-    /// Those of all shards whose groups are in memory.
+    /// Returns the live coordinators of all shards with groups in memory.
     pub fn all(&self) -> Vec<Arc<Coordinator>> {
         let mut all: Vec<_> = self.by_shard.lock().values().cloned().collect();
         all.retain(|coordinator| !coordinator.is_over());
         all
     }
 
-    /// The coordinator of a shard's groups; none: this node does not lead the shard.
+    /// Returns the shard's coordinator, or `None` if this node does not lead the shard.
     pub fn of(&self, leader: &ShardHandle) -> Option<Arc<Coordinator>> {
         let epoch = leader.progress().leads?;
         let mut by_shard = self.by_shard.lock();
@@ -303,7 +302,7 @@ impl Coordinators {
     }
 }
 
-/// Ends with the leadership, or once the shard has no group in memory: an idle shard has no timer.
+/// Ticks a coordinator until its leadership ends or it has no groups in memory, so an idle shard has no timer.
 async fn watch_over(
     coordinator: Weak<Coordinator>,
     clock: Arc<dyn Clock>,
@@ -320,7 +319,8 @@ async fn watch_over(
         if coordinator.is_over() || now.instant.saturating_duration_since(idle_since) > IDLE {
             let Some(by_shard) = by_shard.upgrade() else { return };
             let mut by_shard = by_shard.lock();
-            // Somebody may just have got it: this one, and the map. Two at a time would lease the same events.
+            // This task and the map hold two references, and any more belong to a request. Two coordinators at once
+            // would lease the same events.
             let is_used = Arc::strong_count(&coordinator) > 2 || coordinator.has_any();
             if is_used && !coordinator.is_over() {
                 continue;

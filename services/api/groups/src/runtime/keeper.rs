@@ -1,4 +1,4 @@
-//! Has a shard's log keep rows. What many groups change while a frame is on its way goes into the next one together.
+//! Writes coordination rows to a shard's log. Changes made while a frame is in flight are batched into the next frame.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,23 +14,24 @@ use tokio::sync::{mpsc, watch};
 
 use super::memory::{Memory, Share};
 
-/// Bytes of rows in a frame, about.
+/// Approximate size of the rows in one frame.
 const FRAME_BYTES: usize = 4 << 20;
-/// Bytes of rows that wait. Beyond that nothing new is begun: a region without its majority keeps nothing, for as long as it lasts.
+/// New work is rejected above this backlog, because a region without a quorum commits nothing for as long as the outage
+/// lasts.
 const WAITING_BYTES: usize = 64 << 20;
-/// A disk that is full, or a region without its majority, is not waited for any longer.
+/// Maximum wait for a commit, for example when the disk is full or the region has no quorum.
 pub(super) const KEPT_WITHIN: Duration = Duration::from_secs(5);
 
-/// A change on its way into the log.
+/// Identifies a queued change, so that callers can wait for its commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(u64);
 
-/// Why it is not known whether rows are kept.
+/// The reason why a commit could not be confirmed. The rows may still be committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotKept {
-    /// This node leads the shard no more, or stops.
+    /// This node no longer leads the shard, or is stopping.
     Over,
-    /// It takes too long.
+    /// The commit took longer than `COMMIT_TIMEOUT`.
     Late,
 }
 
@@ -40,13 +41,13 @@ enum Kept {
     Failed,
 }
 
-/// Rows that are not on their way yet.
+/// Rows that have not been sent to the log yet.
 struct Waiting {
     last: Ticket,
     backlog: Backlog,
-    /// The keys of rows that have come since somebody began to write rows again; none: nobody does.
+    /// Keys changed since the current rewrite began, or `None` if no rewrite is running.
     changed: Option<BTreeSet<Bytes>>,
-    /// Of those that are on their way.
+    /// Memory used by the rows that are being written.
     writing: usize,
     share: Option<Share>,
 }
@@ -66,14 +67,14 @@ impl Waiting {
         self.last
     }
 
-    /// Adds rows as the log had them, but for those that have changed since.
+    /// Adds rows read back from the log, except those changed since the rewrite began.
     fn add_again(&mut self, mut rows: Vec<KeptRow>) -> Ticket {
         let changed = self.changed.take().unwrap_or_default();
         rows.retain(|row| !changed.contains(&row.key));
         self.add(rows)
     }
 
-    /// Until [`Waiting::written`] they are in memory twice.
+    /// Takes the backlog as frames. The rows are in memory twice until [`PendingRows::finish_write`].
     fn take(&mut self) -> (Ticket, Vec<Vec<KeptRow>>) {
         self.writing = 2 * self.backlog.bytes();
         let frames = self.backlog.take();
@@ -93,17 +94,17 @@ impl Waiting {
     }
 }
 
-/// See the module.
+/// Queues rows for a shard's log and tracks their commit.
 pub struct Keeper {
     waiting: Arc<Mutex<Waiting>>,
-    /// Tells the task that there are some. It ends with this.
+    /// Wakes the writer task, which exits when this sender is dropped.
     wake: mpsc::Sender<()>,
     kept: watch::Receiver<Kept>,
     memory: Arc<Memory>,
 }
 
 impl Keeper {
-    /// For a shard that this node leads, in this leadership.
+    /// Starts a writer for a shard that this node leads in `epoch`.
     pub fn new(leader: ShardHandle, epoch: LeaderEpoch, memory: Arc<Memory>) -> Self {
         let waiting = Arc::new(Mutex::new(Waiting::new(Some(Share::new(&memory)))));
         let (wake, woken) = mpsc::channel(1);
@@ -112,19 +113,20 @@ impl Keeper {
         Self { waiting, wake, kept, memory }
     }
 
-    /// Queues the rows of a change. They are kept together if a frame holds them, and never before those that were queued earlier.
+    /// Queues the rows of one change. They are committed together if they fit in a frame, and never before rows queued
+    /// earlier.
     pub fn keep(&self, rows: Vec<KeptRow>) -> Ticket {
         let ticket = self.waiting.lock().add(rows);
         self.wake();
         ticket
     }
 
-    /// The last change that was queued.
+    /// Returns the ticket of the most recently queued change.
     pub fn last(&self) -> Ticket {
         self.waiting.lock().last
     }
 
-    /// Begins to write rows again as the log has them. One at a time does so.
+    /// Begins rewriting rows that are already in the log. Only one rewrite may run at a time.
     pub fn keep_again(&self) -> Again<'_> {
         let mut waiting = self.waiting.lock();
         waiting.changed = Some(BTreeSet::new());
@@ -132,11 +134,12 @@ impl Keeper {
     }
 
     fn wake(&self) {
-        // Where it was told and has not looked yet it finds these too. Once it has ended, whoever waits is told.
+        // Errors are harmless: a pending wakeup also covers these rows, and waiters are notified if the task has
+        // exited.
         let _ = self.wake.try_send(());
     }
 
-    /// Waits until these rows, and all before them, are committed.
+    /// Waits until the change with this ticket, and all earlier ones, are committed.
     pub async fn until_kept(&self, ticket: Ticket) -> Result<(), NotKept> {
         let mut kept = self.kept.clone();
         let is_over = |kept: &Kept| match kept {
@@ -151,37 +154,36 @@ impl Keeper {
         }
     }
 
-    /// Whether these are kept by now.
     pub fn has_kept(&self, ticket: Ticket) -> bool {
         matches!(*self.kept.borrow(), Kept::Through(through) if through >= ticket)
     }
 
-    /// Whether so much waits that nothing more is to be begun.
+    /// Whether the backlog is so large that new work must be rejected.
     pub fn is_behind(&self) -> bool {
         let most = if self.memory.is_over() { FRAME_BYTES } else { WAITING_BYTES };
         self.waiting.lock().backlog.bytes() > most
     }
 
-    /// Whether something was not kept: what is in memory may be ahead of the log.
+    /// Whether a write failed, in which case the in-memory state may be ahead of the log.
     pub fn has_failed(&self) -> bool {
-        // The task that writes ends early only by a fault.
+        // The writer task exits early only on failure.
         *self.kept.borrow() == Kept::Failed || self.wake.is_closed()
     }
 }
 
-/// Rows that are written again. What changes between their reading and their writing stays as it was changed.
+/// A rewrite of existing rows. A row that changes between being read and being rewritten keeps its new value.
 pub struct Again<'a> {
     keeper: &'a Keeper,
     before: Ticket,
 }
 
 impl Again<'_> {
-    /// Waits until the log has all that came before. Once that is applied, the rows are to be read.
+    /// Waits until all earlier changes are committed. Read the rows once those changes are applied.
     pub async fn until_readable(&self) -> Result<(), NotKept> {
         self.keeper.until_kept(self.before).await
     }
 
-    /// Queues what was read.
+    /// Queues the rows that were read, and ends the rewrite.
     pub fn keep(self, rows: Vec<KeptRow>) -> Ticket {
         let ticket = self.keeper.waiting.lock().add_again(rows);
         self.keeper.wake();
@@ -204,7 +206,7 @@ async fn write(
     while woken.recv().await.is_some() {
         let (last, frames) = waiting.lock().take();
         for payload in frames.into_iter().map(|rows| KeptRow::payload(&rows)) {
-            // This node may have lost the shard and lead it again: what it knew before is not to be written over what was done since.
+            // This node may have lost and regained the shard. State from the old epoch must not overwrite newer rows.
             let is_over = leader.progress().leads != Some(epoch);
             if is_over || leader.keep(TenantId(0), payload).await.is_err() {
                 done.send_replace(Kept::Failed);

@@ -1,4 +1,4 @@
-//! When the last events of partitions were stored.
+//! Looks up the HLC of the newest event in a partition.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use meridian_metadata::CatalogHandle;
 use meridian_shard::ShardHost;
 use meridian_types::{Hlc, Partition, ShardId, StreamId, shard_of};
 
-/// Looks at the shards that this node has.
+/// Reads the latest HLCs from this node's shard replicas.
 pub struct LastStored {
     host: Arc<ShardHost>,
     catalog: CatalogHandle,
@@ -17,7 +17,7 @@ impl LastStored {
         Self { host, catalog }
     }
 
-    /// No event of the partition that can be read here has a later one, whichever region wrote it.
+    /// Returns an upper bound on the HLC of all locally readable events of the partition, from any origin.
     pub fn of(&self, stream: StreamId, partition: Partition) -> Hlc {
         let state = self.catalog.state();
         let shards = state.regions().flat_map(|region| {

@@ -1,6 +1,7 @@
-//! How much memory the groups and queues take that this node coordinates, by their own word, and how much they may.
+//! Tracks and limits the estimated memory of the groups and queues that this node coordinates.
 //!
-//! Once that is reached, queues are read no further, and no other one comes into memory. Consumer groups take little: they go on for somewhat longer.
+//! At the limit, queues stop reading and no further queue is loaded. Consumer groups are small, so they get some
+//! headroom above it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,28 +10,28 @@ use std::time::Duration;
 use meridian_coordination::group::Group;
 use meridian_wire::{ApiError, Reason};
 
-/// What consumer groups may take beyond the limit.
+/// Memory that consumer groups may use above the limit.
 const FOR_GROUPS: u64 = 32 << 20;
-/// The most that groups and queues take beyond their limit: that, and rows on their way into the logs.
+/// Maximum memory use above the limit: the headroom for groups plus rows waiting to be written.
 pub const GROUPS_BEYOND_LIMIT: u64 = FOR_GROUPS + (64 << 20);
 
-/// A group in memory, and whoever looks after it.
+/// Fixed cost of a group in memory, including its tasks.
 const GROUP: usize = 2 << 10;
-/// With the longest names.
+/// Estimated size of a member with names of maximum length.
 const MEMBER: usize = 1 << 10;
-/// Its positions and its start, in a few regions.
+/// Estimated size of a partition's positions and start offsets, for a few regions.
 const PARTITION: usize = 512;
 
-/// When it may be better.
+/// Retry delay suggested to clients when memory is full.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// What a group takes besides the events of its queue.
+/// Estimates a group's memory, excluding the events of its queue.
 pub(super) fn memory_of(group: Option<&Group>) -> usize {
     GROUP
         + group.map_or(0, |group| group.members.len() * MEMBER + group.owned.len() * PARTITION + group.noted)
 }
 
-/// Of a node, over all shards.
+/// The memory budget for groups and queues across all shards of a node.
 pub struct Memory {
     limit: u64,
     taken: AtomicU64,
@@ -41,17 +42,17 @@ impl Memory {
         Arc::new(Self { limit, taken: AtomicU64::new(0) })
     }
 
-    /// Whether queues may get no more events.
+    /// Whether the limit is reached, so that queues must not read more events.
     pub fn is_full(&self) -> bool {
         self.taken.load(Ordering::Relaxed) >= self.limit
     }
 
-    /// Whether nobody may get anything more.
+    /// Whether the headroom for consumer groups is used up too.
     pub fn is_over(&self) -> bool {
         self.taken.load(Ordering::Relaxed) >= self.limit.saturating_add(FOR_GROUPS)
     }
 
-    /// For whoever wants one more group, or member.
+    /// Checks that there is memory for another group or member.
     ///
     /// # Errors
     /// OVERLOADED.
@@ -59,7 +60,7 @@ impl Memory {
         if self.is_over() { Err(self.full()) } else { Ok(()) }
     }
 
-    /// What is said instead of an event that there is no room for.
+    /// Returns the OVERLOADED error for a request that needs more memory.
     pub fn full(&self) -> ApiError {
         let limit = self.limit;
         let message = format!(
@@ -71,7 +72,7 @@ impl Memory {
     }
 }
 
-/// What one of them takes, until it is dropped.
+/// One user's part of the [`GroupMemory`], released on drop.
 pub(crate) struct Share {
     memory: Arc<Memory>,
     bytes: u64,
@@ -84,11 +85,12 @@ impl Share {
 
     pub fn set(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes as u64);
-        // Wraps around where it has become less.
+        // Wrapping arithmetic turns the addition into a subtraction when the reservation shrinks.
         self.memory.taken.fetch_add(self.bytes.wrapping_sub(before), Ordering::Relaxed);
     }
 
-    /// Whether it may take more. What is there alone may always: otherwise a lower limit would shut it out for good.
+    /// Whether this reservation may grow. A sole user always may, because a lowered limit would otherwise block it
+    /// permanently.
     pub fn has_room(&self) -> bool {
         !self.memory.is_full() || self.memory.taken.load(Ordering::Relaxed) <= self.bytes
     }

@@ -1,7 +1,7 @@
-//! The node's side of consumer groups and work queues: which of them it coordinates, and how the log keeps what it decides. What it decides is in
-//! `meridian_coordination`.
+//! Hosts the consumer groups and work queues that this node coordinates, and persists their changes as rows in the
+//! shard's log.
 //!
-//! Flows in: groups with what has changed of them. Flows out: rows for the log, and when it has kept them.
+//! The decision logic is in `meridian_coordination`.
 
 pub mod coordinator;
 pub(crate) mod keeper;

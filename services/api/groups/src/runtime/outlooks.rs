@@ -1,4 +1,4 @@
-//! When groups will have caught up, by what was seen of their lag. Pure.
+//! Estimates when a group will catch up, from recent samples of its lag.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -6,19 +6,20 @@ use std::time::{Duration, Instant};
 use meridian_coordination::stored::GroupId;
 use parking_lot::Mutex;
 
-/// What was seen before does not tell of now.
+/// Samples older than this are discarded.
 const WINDOW: Duration = Duration::from_secs(300);
-/// Two looks that are closer say nothing.
+/// Samples that are closer together than this do not give a useful rate.
 const LEAST: Duration = Duration::from_secs(2);
-/// Groups that are remembered; then all are forgotten.
+/// Maximum number of tracked groups. Exceeding it clears all samples.
 const GROUPS: usize = 4096;
 
-/// See the module.
+/// Recent lag samples per group.
 #[derive(Default)]
 pub struct Outlooks(Mutex<HashMap<GroupId, VecDeque<(Instant, u64)>>>);
 
 impl Outlooks {
-    /// A group lacks so many events now. When it will lack none, in milliseconds; none: that is not known, or it does not catch up.
+    /// Records a group's lag in events, and returns the estimated milliseconds until it reaches zero. Returns `None` if
+    /// that is unknown or the lag is not shrinking.
     pub fn see(&self, id: &GroupId, events: u64, now: Instant) -> Option<u64> {
         let mut groups = self.0.lock();
         if groups.len() >= GROUPS && !groups.contains_key(id) {

@@ -1,36 +1,36 @@
-//! The workers that wait for events of a queue, and who of them is woken.
+//! Wakes the workers that wait for events of a queue.
 
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-/// See the module.
+/// The workers waiting on one queue.
 #[derive(Default)]
 pub struct Waiters {
-    /// Who take any event. One is told; that one tells the next.
+    /// Workers that accept any event. One is woken, and it wakes the next.
     any: Notify,
-    /// Who take those of some lanes. All are told, for the first may have no use for what has come.
+    /// Workers that accept only some lanes. All are woken, because the first may not want the new event.
     choosy: Notify,
 }
 
 impl Waiters {
-    /// There may be an event.
+    /// Signals that an event may be available.
     pub fn notify_one(&self) {
         self.any.notify_one();
         self.choosy.notify_waiters();
     }
 
-    /// There is news for all.
+    /// Wakes all workers.
     pub fn notify_waiters(&self) {
         self.any.notify_waiters();
         self.choosy.notify_waiters();
     }
 
-    /// A worker has left what it did not take to the next.
+    /// Wakes the next worker to take the events that the previous one left.
     pub fn pass_on(&self) {
         self.any.notify_one();
     }
 
-    /// To be called before the worker looks: what comes after wakes it.
+    /// Call this before checking the queue, so that no later notification is missed.
     pub fn notified(&self, takes_any: bool) -> Notified<'_> {
         if takes_any { self.any.notified() } else { self.choosy.notified() }
     }

@@ -1,5 +1,5 @@
-//! Tells the lanes and groups of a transaction what was decided: markers for the ones, positions for the others. It is tried until it is done, and
-//! doing it twice does no harm.
+//! Completes a decided transaction: writes markers to its lanes and commits its groups' positions. Each step is
+//! idempotent and is retried until it succeeds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,15 +20,16 @@ use crate::runtime::coordinator::Coordinator;
 use crate::runtime::keeper::NotKept;
 use meridian_gateway::publish::batch::Awaited;
 
-/// Lanes and groups that are told at once.
+/// Maximum number of lanes and groups that are updated concurrently.
 const AT_ONCE: usize = 256;
 const STORED_WITHIN: Duration = Duration::from_secs(5);
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
-/// Operators are told after so many tries: an election takes fewer.
+/// Failed attempts before a warning is logged. An election causes fewer.
 const TOLD_AFTER: u32 = 25;
 
 impl GroupManager {
-    /// Ends with the leadership: the next coordinator goes on. Without a key no id has the transaction.
+    /// Completes a decided transaction. If leadership is lost, the next coordinator continues. `key` is `None` if no
+    /// transactional id owns the transaction.
     pub(super) fn end_transaction(
         self,
         coordinator: Arc<Coordinator>,
@@ -54,7 +55,7 @@ impl GroupManager {
         tenant: Option<TenantId>,
         decided: &v1::StoredTransaction,
     ) -> Result<(), NotKept> {
-        // Before the log has the decision, the next coordinator might come to another one.
+        // Until the decision is persisted, the next coordinator could decide differently.
         let ticket = coordinator.keeper.last();
         while let Err(why) = coordinator.keeper.until_kept(ticket).await {
             if why == NotKept::Over {
@@ -94,7 +95,7 @@ impl GroupManager {
             .queue_in_time(self.gateway().check_marker(row, partition, marker, awaited)?)
             .await?;
         match self.gateway().finish_publish(queued).await {
-            // The lane knows this epoch already, or a later one. What is open there is to end all the same.
+            // The lane already has this epoch or a later one. Its open transaction must still be ended.
             Err(error)
                 if marker.fences
                     && matches!(error.reason, Reason::ProducerFenced | Reason::OutOfSequence) =>
@@ -137,7 +138,8 @@ impl GroupManager {
         self.ask_group(&id, Vec::new(), Ask::CommitOfTransaction(commit)).await.map(drop)
     }
 
-    /// Nobody has to be told of a stream that is gone. Of a new one this node may not have heard yet.
+    /// Succeeds if the unknown stream was deleted and so needs no update. Otherwise it may be new and not yet in this
+    /// node's catalog.
     fn unless_deleted(&self, stream: StreamId) -> Result<(), ApiError> {
         if self.catalog().state().is_deleted(stream) { Ok(()) } else { Err(self.not_ready()) }
     }

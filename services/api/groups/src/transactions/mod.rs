@@ -1,7 +1,7 @@
-//! What the node does that coordinates a tenant's transactions: it leads the shard whose log keeps them.
+//! The transaction coordinator, which runs on the leader of the shard that stores a tenant's transactions.
 //!
-//! In: what producers ask, at whichever node, and time. Out: answers, once the log has kept what they tell of. A transaction is decided by its row:
-//! whoever leads the shard from then on sees to it that its lanes and groups are told.
+//! A response is sent only after the state that it reports is persisted. A transaction is decided by its stored row:
+//! from then on, whichever node leads the shard applies the outcome to its lanes and groups.
 
 mod ending;
 pub mod watch;
@@ -27,11 +27,12 @@ use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 use crate::runtime::keeper::Ticket;
 
-/// So long an answer waits until a transaction has ended everywhere. Its producer then finds its own events, and can begin the next at once.
+/// Maximum time that a response waits for a transaction to complete everywhere. The producer can then read its own
+/// events and start the next transaction immediately.
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
 
 impl GroupManager {
-    /// Asks the coordinator of a tenant's transactions.
+    /// Sends a request to the coordinator of a tenant's transactions.
     pub async fn ask_transactions(
         &self,
         tenant: TenantId,
@@ -44,7 +45,7 @@ impl GroupManager {
         }
     }
 
-    /// Answers as that coordinator.
+    /// Handles a request as the transaction coordinator.
     pub(crate) async fn coordinate_transactions(
         &self,
         coordinator: &Arc<Coordinator>,
@@ -70,7 +71,7 @@ impl GroupManager {
         }
         match ticket {
             Some(ticket) => coordinator.keeper.until_kept(ticket).await.map_err(not_kept)?,
-            // It tells of what others have changed, and another node may know better by now.
+            // The response reflects changes by other requests, and another node may have become the leader since.
             None => {
                 coordinator.keeper.until_kept(coordinator.keeper.last()).await.map_err(not_kept)?;
                 coordinator.until_confirmed().await.map_err(not_kept)?;
@@ -79,7 +80,7 @@ impl GroupManager {
         Ok(answer)
     }
 
-    /// The transactions that a shard's log keeps.
+    /// Returns the transactions of the coordinator's shard, loading them from its log on first use.
     pub(crate) async fn transactions_of<'a>(
         &self,
         coordinator: &'a Coordinator,
@@ -95,7 +96,8 @@ impl GroupManager {
         coordinator.transactions.get_or_try_init(load).await
     }
 
-    /// Changes them, has the log keep that, and sees to those that are decided by it. No ticket: nothing has changed.
+    /// Applies a change, writes it to the log, and starts completing the transactions that it decided. The ticket is
+    /// `None` if nothing changed.
     pub(crate) fn change_transactions<T>(
         &self,
         coordinator: &Arc<Coordinator>,

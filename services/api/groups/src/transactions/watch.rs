@@ -1,5 +1,5 @@
-//! Sees to it that no transaction stays open: a new coordinator takes up those of its log, time is watched, and whoever leads a lane reports
-//! what lingers in it.
+//! Ensures that no transaction stays open. A new coordinator resumes the transactions in its log, timeouts are
+//! enforced, and lane leaders report lingering transactions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,11 +18,11 @@ use meridian_reads::kept_rows::Wanted;
 use meridian_reads::own_replicas::blocking;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// What has been open in a lane for so long is reported, and again after as long.
+/// A transaction that has been open in a lane for this long is reported, and then again at this interval.
 const LINGERS_AFTER: Duration = Duration::from_secs(15);
 
 impl GroupManager {
-    /// Does so for ever.
+    /// Monitors timeouts, lingering transactions and stalls. Never returns.
     pub async fn keep_transactions_ending(self) {
         tokio::join!(self.watch_times(), self.watch_lanes());
     }
@@ -43,7 +43,7 @@ impl GroupManager {
                 else {
                     continue;
                 };
-                // One shard without its majority must not hold up the others' times.
+                // A shard without a majority must not delay the timeouts of the others.
                 if let Ok(Ok(())) = tokio::time::timeout(LOOK_EVERY * 4, self.take_up(&shard)).await {
                     taken_up.insert(shard.id, epoch);
                 }
@@ -56,7 +56,7 @@ impl GroupManager {
         }
     }
 
-    /// Has the transactions in memory that a shard's log keeps, if there are any.
+    /// Loads the transactions in a shard's log into memory, if there are any.
     async fn take_up(&self, leader: &ShardHandle) -> Result<(), ApiError> {
         until_applied(leader).await?;
         let any = Wanted { prefix: KEYS.to_vec(), after: None, limit: 1 };
@@ -84,7 +84,7 @@ impl GroupManager {
         let (reader, home, now) = (self.host().reader(), self.host().home(), self.clock().now());
         for (lane, open) in blocking(move || reader.open_transactions()).await? {
             let leads = |shard| self.host().get(shard).is_some_and(|shard| shard.progress().leads.is_some());
-            // Either way: a clock may have been ahead.
+            // Use the absolute difference, because a clock may have been ahead.
             let is_young = u128::from(now.0.abs_diff(open.since.time().0)) < LINGERS_AFTER.as_millis();
             let tenant = self.catalog().state().stream(lane.stream).map(|row| row.tenant);
             let Some(tenant) = tenant.filter(|_| {

@@ -1,6 +1,7 @@
-//! A group with all that waits for it, and its places in the bus's groups of the streams that its members read.
+//! A Kafka consumer group on its coordinator: its members, their pending requests, and one proxy member in the native
+//! group of each stream that they read.
 //!
-//! Flows in: what members ask, and time. Flows out: answers, and signs of life to the bus, each on behalf of a member that may give it.
+//! Each native heartbeat is sent with the credentials of a member that is allowed to read the stream.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -25,20 +26,21 @@ use super::{BYTES, GroupName};
 use crate::bus::Caller;
 use crate::refusals;
 
-/// How long the first member waits until the bus has said that it may work here.
+/// How long the first member waits for the backend to confirm that the group may run in this region.
 const ADMIT_WITHIN: Duration = Duration::from_secs(3);
-/// So long somebody counts as one who wants to join, after it was told to try again.
+/// How long a client that was told to retry still counts as joining.
 const AT_DOOR: Duration = Duration::from_secs(10);
-/// When the bus is asked again that does not answer now, and where it has refused something.
+/// Backoff after a transient backend error. Other errors use `REJECTION_BACKOFF`.
 const AGAIN: Duration = Duration::from_millis(500);
 const AFTER_REFUSAL: Duration = Duration::from_secs(10);
-/// How long a place is left alone after each answer: one may come at once.
+/// Delay after each heartbeat response, because the backend may respond immediately.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How often it is looked who is gone, at the least.
+/// Maximum time between checks for expired members.
 const LOOK: Duration = Duration::from_secs(5);
-/// The hosts of members that the bus shows.
+/// Maximum number of member hosts shown in the native group.
 const HOSTS: usize = 5;
-/// Generations count on from the seconds since this one, in 2025: so they rise also where another node goes on with a group.
+/// Start of 2025 in Unix seconds. Generations start at the seconds elapsed since then, so they keep increasing when
+/// another node takes over a group.
 const FIRST: u64 = 1_735_689_600;
 
 /// State that the groups under one ID share.
@@ -64,13 +66,13 @@ impl Shared {
     }
 }
 
-/// A member's part for the bus.
+/// A member's credentials, host and subscriptions, as needed for backend calls.
 #[derive(Clone)]
 pub(crate) struct Guest<C> {
     /// On its behalf the group does what the member may do. Credentials are not stored, so a restored member has `None` until its next request.
     pub caller: Option<C>,
     pub host: Arc<str>,
-    /// What it reads.
+    /// Streams that the member reads.
     pub streams: BTreeMap<StreamId, StreamName>,
     pub claims: Claims,
 }
@@ -99,7 +101,7 @@ impl<C> Guest<C> {
     }
 }
 
-/// By which of Kafka's protocols the members work together.
+/// A group's membership state under one of Kafka's two group protocols.
 pub(crate) enum Members {
     Classic(Classic<oneshot::Sender<Answer>>),
     Modern(Modern),
@@ -113,7 +115,6 @@ impl Members {
         }
     }
 
-    /// Whether there are none.
     pub fn are_none(&self) -> bool {
         match self {
             Self::Classic(classic) => classic.members().is_empty(),
@@ -138,20 +139,20 @@ impl Members {
 
 struct State<C> {
     members: Members,
-    /// By the ids of members.
+    /// Keyed by member id.
     guests: BTreeMap<Arc<str>, Guest<C>>,
-    /// Who wants to be the first member, and when it has said so last.
+    /// The client that is waiting to become the first member, and the time of its last attempt.
     at_door: Option<(Instant, Guest<C>)>,
     /// When each claim was last made. It covers the time between a client's first request and its becoming a member.
     reserved: BTreeMap<Claim, Instant>,
-    /// Those that the group has, or has asked for.
+    /// Proxy members that have joined, or are joining, a native group.
     seats: BTreeMap<StreamId, Arc<Seat>>,
-    /// What the members take.
+    /// Memory charged for this group, in bytes.
     bytes: usize,
 }
 
 impl<C> State<C> {
-    /// All on whose behalf the bus may be asked.
+    /// Returns the members, and any joining client, whose credentials may be used for backend calls.
     fn hosts(&self) -> impl Iterator<Item = &Guest<C>> {
         let at_door = self.at_door.iter().filter(|(at, _)| at.elapsed() < AT_DOOR);
         self.guests.values().chain(at_door.map(|(_, guest)| guest)).filter(|guest| guest.caller.is_some())
@@ -174,11 +175,11 @@ impl<C> State<C> {
     }
 }
 
-/// See the module.
+/// A Kafka consumer group that this node coordinates.
 pub(crate) struct Group<C: Caller> {
     pub name: GroupName,
     state: Mutex<State<C>>,
-    /// Something is due earlier than it was.
+    /// Notified when the next deadline may have moved earlier.
     pub(super) sooner: Arc<Notify>,
     shared: Arc<Shared>,
 }
@@ -195,7 +196,7 @@ fn first_generation() -> i32 {
 
 fn tell(told: Vec<(oneshot::Sender<Answer>, Answer)>) {
     for (waiter, answer) in told {
-        // Whose connection has ended hears nothing.
+        // The receiver is gone if the client has disconnected.
         let _ = waiter.send(answer);
     }
 }
@@ -239,7 +240,7 @@ impl<C: Caller> Group<C> {
         self.shared.unloaded.is_cancelled()
     }
 
-    /// Lets a member of the classic protocol in, and waits until its generation begins.
+    /// Adds a classic-protocol member and waits for its generation to start.
     pub async fn join(self: &Arc<Self>, guest: Guest<C>, join: Join) -> Answer {
         let id = if join.who.member.is_empty() { &join.new_id } else { &join.who.member };
         if let Err(refused) = self.admit(&guest, id).await {
@@ -255,7 +256,7 @@ impl<C: Caller> Group<C> {
         self.ask(Ask::Join(join)).await
     }
 
-    /// Asks for what members of the classic protocol ask for.
+    /// Handles a classic-protocol request and waits for the response.
     pub async fn ask(self: &Arc<Self>, ask: Ask) -> Answer {
         let changes_nothing = matches!(ask, Ask::Beat { .. });
         let (waiter, answer) = oneshot::channel();
@@ -281,14 +282,14 @@ impl<C: Caller> Group<C> {
             // The step that produced the answer may not have marked its change yet.
             self.shared.mark_changed();
         }
-        // Nobody answers where the listener is closed.
+        // The sender is dropped if the listener has shut down.
         answer.and_then(Result::ok).unwrap_or(Answer::Refused(ResponseError::NotCoordinator))
     }
 
-    /// Takes a sign of life by the consumer protocol.
+    /// Handles a consumer-protocol heartbeat.
     ///
     /// # Errors
-    /// What its client is to be told.
+    /// The Kafka error to return to the client.
     pub async fn hear(self: &Arc<Self>, guest: Guest<C>, beat: Beat) -> Result<Told, ResponseError> {
         let joins = beat.epoch == 0;
         if joins {
@@ -318,10 +319,10 @@ impl<C: Caller> Group<C> {
         Ok(told)
     }
 
-    /// Takes leave of a member of the consumer protocol.
+    /// Removes a consumer-protocol member.
     ///
     /// # Errors
-    /// What its client is to be told.
+    /// The Kafka error to return to the client.
     pub fn leave(self: &Arc<Self>, who: &Who, comes_back: bool) -> Result<(), ResponseError> {
         let mut state = self.state.lock();
         let Members::Modern(modern) = &mut state.members else { return Err(ResponseError::UnknownMemberId) };
@@ -330,10 +331,10 @@ impl<C: Caller> Group<C> {
         Ok(())
     }
 
-    /// Whether somebody may commit now.
+    /// Checks that a client may commit offsets now.
     ///
     /// # Errors
-    /// What its client is to be told.
+    /// The Kafka error to return to the client.
     pub fn check_commit(
         &self,
         who: &Who,
@@ -348,7 +349,7 @@ impl<C: Caller> Group<C> {
         }
     }
 
-    /// Shows who is here.
+    /// Calls `inspect` with the members, under the group's lock.
     pub fn look<T>(&self, see: impl FnOnce(&Members) -> T) -> T {
         see(&self.state.lock().members)
     }
@@ -393,29 +394,29 @@ impl<C: Caller> Group<C> {
         self.arrange(&mut state);
     }
 
-    /// Whether members read a stream.
+    /// Whether any member reads the stream.
     pub fn reads(&self, stream: StreamId) -> bool {
         self.state.lock().guests.values().any(|guest| guest.streams.contains_key(&stream))
     }
 
-    /// What a member reads; none: it is none.
+    /// Returns the streams that a member reads, or `None` if the member is unknown.
     pub fn read_by(&self, member: &str) -> Option<BTreeMap<StreamId, StreamName>> {
         self.state.lock().guests.get(member).map(|guest| guest.streams.clone())
     }
 
-    /// The streams that members read, by name.
+    /// Returns the names of the streams that the members read.
     pub fn streams(&self) -> Vec<StreamName> {
         let state = self.state.lock();
         let streams: BTreeMap<_, _> = state.guests.values().flat_map(|guest| &guest.streams).collect();
         streams.into_values().cloned().collect()
     }
 
-    /// The place in the bus's group of a stream; none: the group has none there.
+    /// Returns the proxy member in a stream's native group, if there is one.
     pub fn seat(&self, stream: StreamId) -> Option<Arc<Seat>> {
         self.state.lock().seats.get(&stream).cloned()
     }
 
-    /// Waits until the group has no places any more that nobody wants. Then tools may do with the bus's groups what they like.
+    /// Waits until unneeded proxy members have left their native groups, so that admin tools can modify those groups.
     pub async fn until_left(&self) {
         let seats: Vec<Arc<Seat>> = self.state.lock().seats.values().cloned().collect();
         for seat in seats.into_iter().filter(|seat| !self.state.lock().wants(seat.stream)) {
@@ -423,7 +424,7 @@ impl<C: Caller> Group<C> {
         }
     }
 
-    /// Does what time brings. When it brings something next; none: there are no members.
+    /// Processes expired timers. Returns the next deadline, or `None` if there are no members.
     pub(super) fn pass(self: &Arc<Self>) -> Option<Instant> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         let next = match &mut state.members {
@@ -440,7 +441,7 @@ impl<C: Caller> Group<C> {
         next.map(|next| next.min(now + LOOK))
     }
 
-    /// Whether it can be forgotten.
+    /// Whether the group has no members or proxy members, and can be dropped.
     pub(super) fn is_unused(&self) -> bool {
         let state = self.state.lock();
         let has_nobody = match &state.members {
@@ -450,14 +451,16 @@ impl<C: Caller> Group<C> {
         has_nobody && state.seats.is_empty()
     }
 
-    /// Finds out whether members may work here, before there are any: the bus may have given the group to another region.
+    /// Checks that the group may run here before its first member joins. The native group may be active in another
+    /// region.
     async fn admit(self: &Arc<Self>, guest: &Guest<C>, id: &Arc<str>) -> Result<(), ResponseError> {
         let seat = {
             let mut state = self.state.lock();
             if self.shared.taken.load(Ordering::Relaxed) >= BYTES && !state.members.has(id) {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
-            // One stream decides for all, the same one in each region: otherwise each might have some, and wait for the others.
+            // Every region decides by the same stream. Otherwise each region could acquire some streams and wait for
+            // the rest.
             let Some((&stream, name)) = guest.streams.first_key_value() else { return Ok(()) };
             if !state.members.are_none() {
                 return Ok(());
@@ -469,7 +472,7 @@ impl<C: Caller> Group<C> {
         match seat.until(is_decided, ADMIT_WITHIN).await.1 {
             Place::Taken { epochs, partitions } if epochs.len() >= partitions as usize => Ok(()),
             Place::Taken { .. } => {
-                // Members that speak the bus's own protocol have some: both would read all.
+                // Native members own some partitions, so events would be consumed twice.
                 self.state.lock().at_door = None;
                 seat.news.notify_one();
                 Err(ResponseError::InconsistentGroupProtocol)
@@ -489,7 +492,7 @@ impl<C: Caller> Group<C> {
         seat
     }
 
-    /// Sees to it that the group has a place for each stream that its members read, and for no other.
+    /// Keeps exactly one proxy member per subscribed stream, and updates the memory accounting.
     fn arrange(self: &Arc<Self>, state: &mut State<C>) {
         let members = &state.members;
         state.guests.retain(|id, _| members.has(id));
@@ -513,12 +516,13 @@ impl<C: Caller> Group<C> {
             seat.news.notify_one();
         }
         let before = std::mem::replace(&mut state.bytes, MEMBER_BYTES + state.members.bytes());
-        // Wraps around where it has become less.
+        // The wrapping addition subtracts if usage has shrunk.
         self.shared.taken.fetch_add(state.bytes.wrapping_sub(before), Ordering::Relaxed);
         self.shared.mark_changed();
     }
 
-    /// On whose behalf the bus is asked for a place, and what it is told of where all are; none: nobody wants it any more.
+    /// Returns the caller and the host list for a proxy member's next heartbeat, or `None` if no member reads its
+    /// stream any more.
     fn host_of(&self, seat: &Seat, turn: usize) -> Option<(C, String)> {
         let state = self.state.lock();
         let guests: Vec<&Guest<C>> =
@@ -532,7 +536,7 @@ impl<C: Caller> Group<C> {
         Some((caller, format!("{}{more}", hosts.join(", "))))
     }
 
-    /// Forgets a place that was given up. False: somebody wants it again.
+    /// Removes a proxy member that has left its native group. Returns `false` if it is needed again.
     fn vacate(&self, seat: &Seat, life: &Life) -> bool {
         let mut state = self.state.lock();
         if state.wants(seat.stream) {
@@ -543,7 +547,7 @@ impl<C: Caller> Group<C> {
         true
     }
 
-    /// Members of another region work for the group: those here stand by.
+    /// Removes the local members because the group is active in another region. One is kept as a pending join.
     fn stand_by(self: &Arc<Self>, seat: &Seat) {
         let mut state = self.state.lock();
         let decides = state.guests.values().filter_map(|guest| guest.streams.keys().next()).min();
@@ -556,15 +560,15 @@ impl<C: Caller> Group<C> {
     }
 }
 
-/// Has a place for as long as somebody wants it.
+/// Keeps a proxy member in its native group for as long as a Kafka member reads the stream.
 async fn sit<C: Caller>(group: Weak<Group<C>>, seat: Arc<Seat>) {
     let (mut life, mut turn, mut last) = (Life::new(), 0, None);
     seat.set(&life, Place::Changing);
     loop {
-        // Where the listener is closed another node takes the place, or the bus finds out.
+        // After the listener shuts down, another node takes over or the native session times out.
         let Some(here) = group.upgrade() else { return };
         let Some((caller, hosts)) = here.host_of(&seat, turn) else {
-            // Who commits now waits until it is nobody's.
+            // Commits wait until the proxy member has left.
             seat.set(&life, Place::Changing);
             if let Some(caller) = last.take() {
                 seat.leave::<C>(&caller, &life).await;
@@ -602,15 +606,15 @@ async fn sit<C: Caller>(group: Weak<Group<C>>, seat: Arc<Seat>) {
                 drop(here);
                 tracing::debug!(stream = %seat.name, %error, "failed to join the underlying group for a Kafka consumer group");
                 let why = match error.reason {
-                    // The group of this name is a work queue.
+                    // The native group of this name is a work queue.
                     Reason::InvalidArgument => ResponseError::InconsistentGroupProtocol,
                     _ => refusals::of_group(&error),
                 };
-                // What it has it keeps for its session's time.
+                // A proxy member that has joined keeps its partitions until its session times out.
                 if !matches!(seat.place(), Place::Taken { .. }) {
                     seat.set(&life, Place::Refused(why));
                 }
-                // The next one may be let do what this one is not any more.
+                // Try the next member's credentials, because this one may have lost its permission.
                 turn += 1;
                 let pause = if error.reason.is_passing() { AGAIN } else { AFTER_REFUSAL };
                 let _ = tokio::time::timeout(pause, seat.news.notified()).await;

@@ -28,26 +28,26 @@ use patterns::Patterns;
 use share::Shares;
 use share::room::Room;
 
-/// What all groups of a node may take. Beyond that nobody new joins.
+/// Memory limit for all groups on a node. Beyond it, new joins are rejected.
 const BYTES: usize = 64 << 20;
-/// Share groups, whose events count too, get no more beyond this: they leave the rest to others.
+/// Share groups, whose events also count, get no more memory beyond this, so that some remains for other groups.
 const SHARE_BYTES: usize = BYTES / 4 * 3;
 /// How often a loaded group ID is checked for a new coordinator and for unsaved changes.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A group is of a tenant, whatever streams it reads.
+/// Identifies a group. Groups are scoped to a tenant, regardless of the streams they read.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct GroupName {
     pub tenant: TenantName,
-    /// The bus's, which may be an escape of the client's id.
+    /// The native group name, which may be an escaped form of the client's group ID.
     pub name: StreamName,
 }
 
 impl GroupName {
-    /// What a client calls a group, if this node is to be asked about it.
+    /// Resolves a client's group ID and checks that this node coordinates it.
     ///
     /// # Errors
-    /// What its client is to be told.
+    /// Returns the Kafka error code for the client.
     pub fn of<C: Caller>(caller: &C, id: &str) -> Result<Self, ResponseError> {
         let name = group_ids::name_of(id).map_err(|_| ResponseError::InvalidGroupId)?;
         if caller.coordinator(name.as_str()) != Some(caller.world().me) {
@@ -63,12 +63,12 @@ impl GroupName {
     }
 }
 
-/// See the module.
+/// All groups that this node coordinates.
 pub(crate) struct Groups<C: Caller> {
     by_name: Mutex<HashMap<GroupName, Arc<Membership<C>>>>,
-    /// What they take, by their own word.
+    /// Total memory of all groups, as estimated by each group.
     taken: Arc<AtomicUsize>,
-    /// What their members' patterns match.
+    /// The topics that match members' subscription patterns.
     pub patterns: Patterns,
     pub shares: Arc<Shares<C>>,
 }
@@ -105,12 +105,12 @@ impl<C: Caller> Groups<C> {
         Ok(membership)
     }
 
-    /// The groups under an id that somebody has asked for lately.
+    /// Returns the recently used groups with this name.
     pub fn all(&self, name: &GroupName) -> Vec<Arc<Group<C>>> {
         self.by_name.lock().get(name).map(|membership| membership.groups()).unwrap_or_default()
     }
 
-    /// Those that have members.
+    /// Returns the groups with this name that have members.
     pub fn active(&self, name: &GroupName) -> Vec<Arc<Group<C>>> {
         self.all(name).into_iter().filter(|group| !group.look(Members::are_none)).collect()
     }
@@ -125,7 +125,7 @@ impl<C: Caller> Groups<C> {
         all.iter().find(|group| group.attach(member, caller)).or_else(of_caller).cloned()
     }
 
-    /// All that a client's tenant has here.
+    /// Returns all of a tenant's groups on this node.
     pub fn of(&self, tenant: &TenantName) -> Vec<Arc<Group<C>>> {
         let by_name = self.by_name.lock();
         let own = by_name.iter().filter(|(name, _)| name.tenant == *tenant);

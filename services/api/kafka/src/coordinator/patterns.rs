@@ -1,7 +1,8 @@
-//! Looks topics up by the patterns of members. Flows in: patterns, and the names that their clients may see. Flows out: those that match.
+//! Resolves members' subscription patterns to topic names, and caches the results.
 //!
-//! There may be 100,000 streams, and every member asks each second. So names are gone through only after a change, once for all members that see
-//! the same, and by one thread of the node at a time. Must never tell a client what was found for one that sees more.
+//! There may be 100,000 streams, and every member may ask each second. So names are scanned only after a change, once
+//! for all members with the same visibility, and by one thread at a time. A client never gets a result that was
+//! computed for a client that can see more.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,23 +16,22 @@ use crate::bus::{Caller, Names, Sight};
 use crate::topic::names;
 use crate::topic::pattern::{BadPattern, Pattern};
 
-/// The most topics that a pattern may match: each of them is looked at with each sign of life.
+/// Limits the cost of a heartbeat, which checks every matched topic.
 const TOPICS: usize = 10_000;
-/// For so long what was found is taken, also if something has changed meanwhile.
+/// A cached result is used for this long even if the metadata has changed.
 const GOOD_FOR: Duration = Duration::from_secs(2);
-/// So long it is kept. By then members have it themselves.
+/// Entries are evicted after this long. By then the members hold their own copy.
 const KEPT_FOR: Duration = Duration::from_secs(60);
-/// What all of it may take.
 const BYTES: usize = 16 << 20;
 
-/// Who has asked, and for which pattern.
+/// The client's visibility key and the pattern.
 type Key = (String, Arc<str>);
 
-/// See the module.
+/// Cache of the topics that match each subscription pattern.
 #[derive(Default)]
 pub(crate) struct Patterns {
     found: Mutex<HashMap<Key, Found>>,
-    /// Whoever goes through names has it.
+    /// Allows one scan of the topic names at a time.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -42,11 +42,11 @@ struct Found {
 }
 
 impl Patterns {
-    /// What a pattern matches of the topics that a client sees. `had`: what it has found for this member before, which is the answer if there is no
-    /// news, or no time to look for them now.
+    /// Returns the visible topics that match a pattern. `previous` is the member's last result, which is returned if
+    /// nothing has changed or another scan is running.
     ///
     /// # Errors
-    /// [`BadPattern`].
+    /// The pattern is invalid, is too large or matches too many topics.
     pub async fn find<C: Caller>(
         &self,
         caller: &C,
@@ -66,17 +66,17 @@ impl Patterns {
             },
             (None, None) => self.turn.clone().lock_owned().await,
         };
-        // Whoever had the turn may have looked for the same.
+        // The previous holder of the lock may have resolved the same pattern.
         if let Some(kept) = self.kept(&key, revision) {
             return Ok(kept);
         }
         let (asker, pattern) = (caller.clone(), key.1.clone());
-        // The turn goes with the work, which goes on also if the client hangs up.
+        // The guard moves into the task, which keeps running if the client disconnects.
         let look =
             move || (Pattern::new(&pattern).and_then(|pattern| matching(&pattern, &asker.names())), turn);
         let (names, _turn) = tokio::task::spawn_blocking(look).await.map_err(|_| BadPattern::TooLarge)?;
         let matched = Matched { pattern: key.1.clone(), revision, names: names? };
-        // One whose key has just expired has seen nothing, and others of its name do.
+        // A caller whose key has just expired sees no topics. Do not cache that for other callers with the same name.
         if caller.check_known().is_ok() {
             self.keep(key, matched.clone());
         }
@@ -89,7 +89,7 @@ impl Patterns {
     }
 
     fn keep(&self, key: Key, matched: Matched) {
-        /// What an entry takes besides its names. So there are not many, either.
+        /// Charged per entry in addition to its names, which also bounds the number of entries.
         const ENTRY: usize = 4 << 10;
         let bytes = ENTRY + matched.bytes();
         let mut all = self.found.lock();

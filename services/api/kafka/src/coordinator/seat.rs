@@ -1,6 +1,7 @@
-//! A group's place in the bus's group of a stream: there it is one member, on behalf of all that it has here, and has all partitions. Flows in:
-//! what the bus says of that. Flows out: as whom positions are committed. Must never be taken by two nodes at a time: whoever takes it by this
-//! instance id fences the one before.
+//! Represents a Kafka group in the native group of one stream, as a single member that owns all partitions. Offsets are
+//! committed as this member.
+//!
+//! Only one node runs it at a time: joining with the same instance id fences the previous node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,58 +14,58 @@ use uuid::Uuid;
 
 use crate::bus::Caller;
 
-/// By this name a node takes over from another one.
+/// All nodes use this instance id, so a new coordinator takes over from the old one.
 pub(crate) const INSTANCE: &str = "kafka";
-/// So long the bus waits for a node that dies, where no other one takes over.
+/// How long the native group waits for a failed node if no other node takes over.
 const SESSION: Duration = Duration::from_secs(30);
-/// So long an answer waits for news.
+/// How long the backend may delay a heartbeat response while nothing changes.
 const NEWS: Duration = Duration::from_secs(10);
 
-/// Whether a group has its place.
+/// Status of a proxy member in its native group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// It has asked for it, or is giving it up.
+    /// Joining or leaving.
     Changing,
-    /// It has it. By partition: which time that was given to somebody.
+    /// A member of the group. `epochs` has the ownership epoch of each assigned partition.
     Taken { epochs: BTreeMap<u32, u64>, partitions: u32 },
-    /// Members in another region work for the group.
+    /// The group is active in another region.
     Elsewhere,
-    /// It does not get it now.
+    /// The last attempt to join failed.
     Refused(ResponseError),
-    /// It wants none any more: it has no members.
+    /// No longer needed, because no Kafka member reads the stream.
     Free,
 }
 
-/// One life of a member in the bus's group.
+/// One membership in the native group, from joining to leaving.
 #[derive(Debug)]
 pub(super) struct Life {
     id: String,
     generation: u64,
     holds: Vec<v1::HeldPartition>,
-    /// It was said that others want some.
+    /// Set once native members have asked for partitions, so that the warning is logged once.
     is_crowded: bool,
 }
 
 impl Life {
-    /// A new one.
+    /// Creates a session with a random member id.
     pub fn new() -> Self {
         Self { id: Uuid::new_v4().to_string(), generation: 0, holds: Vec::new(), is_crowded: false }
     }
 }
 
-/// See the module.
+/// The native group member that stands in for all members of a Kafka group.
 pub(crate) struct Seat {
     pub stream: StreamId,
     pub name: StreamName,
     group: String,
-    /// As whom, and what it has.
+    /// The native member id and the current status.
     place: watch::Sender<(String, Place)>,
-    /// It may not be wanted any more.
+    /// Notified when the proxy member may no longer be needed.
     pub(super) news: Notify,
 }
 
 impl Seat {
-    /// One that is asked for.
+    /// Creates a proxy member in the `Pending` state.
     pub(super) fn new(stream: StreamId, name: StreamName, group: String) -> Self {
         Self {
             stream,
@@ -75,7 +76,6 @@ impl Seat {
         }
     }
 
-    /// What has become of it.
     pub fn place(&self) -> Place {
         self.place.borrow().1.clone()
     }
@@ -84,7 +84,7 @@ impl Seat {
         self.place.send_replace((life.id.clone(), place));
     }
 
-    /// Waits for news of the place, but no longer than this. As whom the group has it, and what it has.
+    /// Waits up to `timeout` for a status that satisfies `predicate`. Returns the member id and the latest status.
     pub async fn until(&self, is_it: impl Fn(&Place) -> bool, within: Duration) -> (String, Place) {
         let mut place = self.place.subscribe();
         let found = tokio::time::timeout(within, place.wait_for(|(_, place)| is_it(place))).await;
@@ -94,10 +94,10 @@ impl Seat {
         }
     }
 
-    /// Gives a sign of life. Takes the place by the first one.
+    /// Sends a heartbeat. The first one joins the native group.
     ///
     /// # Errors
-    /// Those of the call.
+    /// The backend call fails.
     pub(super) async fn beat<C: Caller>(
         &self,
         caller: &C,
@@ -117,7 +117,7 @@ impl Seat {
             let (group, stream) = (&self.group, &self.name);
             tracing::warn!(%group, %stream, "a group has both Kafka and native members: the native members wait until the Kafka members have left");
         }
-        // So what others want is not given up before: members of Kafka's groups read all.
+        // Keep even the partitions that native members want, because the Kafka members read all partitions.
         let epochs: BTreeMap<u32, u64> = held.iter().map(|held| (held.partition, held.epoch)).collect();
         life.generation = answer.generation;
         life.holds =
@@ -131,7 +131,7 @@ impl Seat {
         Ok(())
     }
 
-    /// Gives the place up. Where that is not heard, the bus finds out after the session's time.
+    /// Leaves the native group. If the request fails, the session times out instead.
     pub(super) async fn leave<C: Caller>(&self, caller: &C, life: &Life) {
         let request = v1::HeartbeatRequest { leaves: true, ..self.sign(life) };
         let left = caller.call(request).await;
@@ -154,7 +154,7 @@ impl Seat {
 }
 
 impl Place {
-    /// Whether these may be committed, or it does not depend on the group's members.
+    /// Whether these partitions can be committed now: the proxy member owns them all, or has been released.
     pub fn lets_commit(&self, wanted: &BTreeSet<u32>) -> bool {
         match self {
             Self::Free => true,

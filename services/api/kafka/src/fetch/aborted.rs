@@ -1,7 +1,8 @@
-//! Which transactions an answer names as aborted, for a client that reads what is committed. Pure.
+//! Builds the list of aborted transactions in a `read_committed` fetch response.
 //!
-//! A client leaves out a producer's batches from where one is said to begin until that producer's next marker that aborts, and forgets this with
-//! each answer. So each is named once for as long as that lasts, and the answer ends where a client would leave out too much.
+//! A client skips a producer's batches from the listed first offset up to that producer's next abort marker, and resets
+//! this state for each response. So each such range is listed once, and the response ends before a batch that the
+//! client would wrongly skip.
 
 use std::collections::BTreeSet;
 
@@ -9,16 +10,17 @@ use kafka_protocol::messages::ProducerId;
 use kafka_protocol::messages::fetch_response::AbortedTransaction;
 use meridian_batch::{BatchView, Marker};
 
-/// Of one partition.
+/// The aborted transactions of one partition in a response.
 #[derive(Debug, Default)]
 pub(super) struct Aborted {
     pub named: Vec<AbortedTransaction>,
-    /// Producers whose batches the client leaves out by now.
+    /// Producers whose batches the client is skipping at this point of the response.
     left_out: BTreeSet<i64>,
 }
 
 impl Aborted {
-    /// Notes the next batch of the answer. False: it must wait for the next one, as the marker is missing that ended the transaction before.
+    /// Records the response's next batch. Returns `false` if the batch must wait for the next response, because the
+    /// previous transaction's abort marker is missing.
     pub fn admit(&mut self, batch: &BatchView<'_>, is_aborted: bool) -> bool {
         let producer = batch.producer_id().0;
         match Marker::of(batch) {
@@ -43,8 +45,8 @@ mod tests {
 
     use super::*;
 
-    /// Of batches of one producer: `a`borted or `c`ommitted events, and markers `A` and `C`. Where transactions are said to begin, and how many
-    /// batches the answer has.
+    /// Feeds in one producer's batches: `a`borted or `c`ommitted events, and markers `A` and `C`. Returns the first
+    /// offsets of the listed transactions and the number of batches accepted.
     fn answer(batches: &str) -> (Vec<i64>, usize) {
         let (mut aborted, producer, epoch) =
             (Aborted::default(), meridian_types::ProducerId(7), ProducerEpoch(0));

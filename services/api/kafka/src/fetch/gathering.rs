@@ -1,5 +1,5 @@
-//! What is read for one answer: of which partitions, how much, and until when. Flows in: what the bus has given. Flows out: what to ask it for
-//! next, and at last the answer's partitions. Pure.
+//! Collects the batches of one fetch response within its byte limits. It does no I/O: it takes read results and decides
+//! what to read next.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -17,13 +17,13 @@ use crate::fetch::aborted::Aborted;
 use crate::refusals;
 use crate::topic::names::Topic;
 
-/// The memory of what was read. It is the bus's until the client has the answer.
+/// Backend memory permits for the batches read, held until the response has been sent.
 pub(crate) type Held = Vec<Box<dyn Any + Send + Sync>>;
 
-/// The partitions of an answer, in the order in which they are served.
+/// The partitions of a fetch response, in the order in which they are served.
 pub(crate) struct Gathering {
     parts: Vec<Result<Part, ResponseError>>,
-    /// Which of them were asked for last, and whether for batches.
+    /// Index of each partition in the last read, and whether batches were requested for it.
     asked: Vec<(usize, bool)>,
     room: Room,
     held: Held,
@@ -31,33 +31,33 @@ pub(crate) struct Gathering {
     gaps: Vec<(Lane, Offset)>,
 }
 
-/// What is there of one of them.
+/// Read progress of one partition.
 #[derive(Debug)]
 pub(crate) struct Part {
     topic: Topic,
     lane: Lane,
     /// The offset that the client asked for.
     from: Offset,
-    /// The first offset behind `batches`.
+    /// The first offset after `batches`.
     next: Offset,
     batches: Vec<Bytes>,
     room: Room,
     start: Offset,
     end: Offset,
     stable: Offset,
-    /// Where the client reads what is committed alone.
+    /// Set for `read_committed` clients.
     aborted: Option<Aborted>,
-    /// See [`Given::transactions`].
+    /// Stalled or skipped transactions that the reads reported.
     transactions: Vec<(State, Offset)>,
-    /// Nothing more of it fits in this answer.
+    /// No more of this partition fits in the response.
     is_full: bool,
-    /// There is more, but the last time none of it could be read.
+    /// More data exists, but the last read returned none.
     is_stuck: bool,
-    /// It was looked into whether the client is ahead of the partition.
+    /// Whether the requested offset has been checked against the end of the partition.
     is_checked: bool,
 }
 
-/// A client that reads from behind a partition's end, as far as the end is known here.
+/// A requested offset beyond the partition's end as known on this node.
 #[derive(Debug)]
 pub(crate) struct Ahead {
     part: usize,
@@ -66,7 +66,7 @@ pub(crate) struct Ahead {
     pub from: Offset,
 }
 
-/// How many bytes there may be. As in Kafka the first batch may be larger, or its reader would never get past it.
+/// A byte limit. As in Kafka, the first batch may exceed it, or the consumer could never get past that batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Room {
     left: usize,
@@ -75,7 +75,7 @@ struct Room {
 
 impl Room {
     fn new(bytes: usize) -> Self {
-        // None at all would ask for no batch.
+        // A limit of 0 would request no batches.
         Self { left: bytes.max(1), taken: 0 }
     }
 
@@ -90,7 +90,7 @@ impl Room {
 }
 
 impl Part {
-    /// A lane from an offset on, of which a client takes so many bytes.
+    /// Starts reading up to `bytes` of a lane at `from`.
     pub fn new(topic: Topic, lane: Lane, from: Offset, bytes: usize) -> Self {
         let (is_full, is_stuck, is_checked) = (false, false, false);
         let (batches, room) = (Vec::new(), Room::new(bytes));
@@ -113,7 +113,7 @@ impl Part {
         }
     }
 
-    /// Where it ends for the client.
+    /// Returns the end offset under the client's isolation level.
     fn readable(&self) -> Offset {
         if self.aborted.is_some() { self.stable } else { self.end }
     }
@@ -126,7 +126,7 @@ impl Part {
         !self.is_full && !self.is_stuck && self.readable() > self.next
     }
 
-    /// Takes the batches that fit, and gives their memory; none: there was nothing to take.
+    /// Adds the batches that fit and returns their memory permit, or `None` if none were added.
     fn take(
         &mut self,
         given: Given,
@@ -177,14 +177,14 @@ impl Part {
     }
 }
 
-/// The offset after a stored batch.
+/// Returns the offset after a stored batch.
 fn behind(view: &BatchView<'_>) -> Option<Offset> {
     let last = u64::try_from(view.last_offset_delta()).ok()?;
     view.base_offset().0.checked_add(last + 1).map(Offset)
 }
 
-/// Batches as an answer has them. Stored ones tell the epoch of the leader that wrote them. Clients remember the newest epoch that they have
-/// seen, and take no metadata with an older one: so they are told the epoch that is in the metadata.
+/// Concatenates batches and overwrites their leader epoch with the one in the metadata. Clients remember the newest
+/// epoch that they have seen, and reject metadata with an older one.
 fn joined(batches: Vec<Bytes>, epoch: i32) -> Bytes {
     let mut joined = BytesMut::with_capacity(batches.iter().map(Bytes::len).sum());
     for batch in batches {
@@ -195,7 +195,7 @@ fn joined(batches: Vec<Bytes>, epoch: i32) -> Bytes {
     joined.freeze()
 }
 
-/// Why a partition is not read. At a number that they do not expect here consumers give up.
+/// Maps a read error to a code that consumers expect in a fetch response. Any other code makes them stop.
 fn refused(error: &ApiError) -> ResponseError {
     match refusals::error(error) {
         known @ (ResponseError::UnknownTopicOrPartition
@@ -207,29 +207,29 @@ fn refused(error: &ApiError) -> ResponseError {
 }
 
 impl Gathering {
-    /// Of these partitions, so many bytes altogether.
+    /// Creates a collector that reads up to `bytes` in total from `parts`.
     pub fn new(parts: Vec<Result<Part, ResponseError>>, bytes: usize) -> Self {
         Self { parts, asked: Vec::new(), room: Room::new(bytes), held: Vec::new(), gaps: Vec::new() }
     }
 
-    /// Its client reads up to where a transaction is open, and is told of those that were aborted.
+    /// Stops reads at the first open transaction, and lists aborted transactions in the response.
     pub fn read_committed(&mut self) {
         self.parts.iter_mut().flatten().for_each(|part| part.aborted = Some(Aborted::default()));
     }
 
-    /// Those of which more may be read.
+    /// Returns the partitions that can take more data, with their indexes.
     fn open(&self) -> impl Iterator<Item = (usize, &Part)> {
         let parts = self.parts.iter().enumerate();
         parts.filter_map(|(at, part)| Some((at, part.as_ref().ok()?))).filter(|(_, part)| !part.is_full)
     }
 
-    /// What to read next: what is known to be there, or else whatever there may be.
+    /// Returns the next reads: of the partitions known to have data if there are any, otherwise of all open partitions.
     pub fn ask(&mut self) -> Vec<Wanted> {
         let has_more = self.has_more();
         let mut left = self.room.left;
         let (mut asked, mut wanted) = (Vec::new(), Vec::new());
         for (at, part) in self.open().filter(|(_, part)| !has_more || part.has_more()) {
-            // Those for which no room is left tell whether they have anything: then they are asked for it next.
+            // Partitions with no budget left are only probed. Those that have data are read next.
             let bytes = part.room.left.min(left);
             left -= bytes;
             asked.push((at, bytes > 0));
@@ -239,7 +239,7 @@ impl Gathering {
         wanted
     }
 
-    /// Takes what was read.
+    /// Applies the results of the reads from [`Self::next_reads`].
     pub fn take(&mut self, given: Vec<Result<Given, ApiError>>) {
         for ((at, for_batches), given) in std::mem::take(&mut self.asked).into_iter().zip(given) {
             let Ok(part) = &mut self.parts[at] else { continue };
@@ -251,7 +251,7 @@ impl Gathering {
                 .map(|given| (part.lane, given.start));
             match given.and_then(|given| part.take(given, for_batches, &mut self.room)) {
                 Ok(held) => self.held.extend(held),
-                // What was read before is worth more than the news of this, which comes with the next answer.
+                // Return the batches already read. The next fetch reports the error.
                 Err(_) if !part.batches.is_empty() => part.is_full = true,
                 Err(error) => {
                     self.gaps.extend(gap);
@@ -261,13 +261,14 @@ impl Gathering {
         }
     }
 
-    /// Lanes that are answered with OFFSET_OUT_OF_RANGE because events are missing, and where each can be read again.
+    /// Lanes that get OFFSET_OUT_OF_RANGE because events are missing, and the offset at which each resumes.
     pub fn gaps(&self) -> &[(Lane, Offset)] {
         &self.gaps
     }
 
-    /// Replaces a partition's answer with UNKNOWN_SERVER_ERROR where `must_report` says so. It gets the lane, the requested offset and the
-    /// stalled or skipped transactions. The client keeps its position, and gets the events with its next fetch.
+    /// Replaces a partition's response with UNKNOWN_SERVER_ERROR if `must_report` returns `true` for its lane,
+    /// requested offset and stalled or skipped transactions. The client keeps its position, and gets the events with
+    /// its next fetch.
     pub fn report_transactions(&mut self, must_report: impl Fn(Lane, Offset, &[(State, Offset)]) -> bool) {
         for slot in &mut self.parts {
             if let Ok(part) = slot
@@ -279,38 +280,38 @@ impl Gathering {
         }
     }
 
-    /// Whether nothing was read yet.
+    /// Whether no batch has been read yet.
     pub fn is_empty(&self) -> bool {
         self.room.taken == 0
     }
 
-    /// Whether there are so many bytes, or as many as there may be.
+    /// Whether `bytes` have been collected or the response is full.
     pub fn has(&self, bytes: usize) -> bool {
         self.room.taken >= bytes || self.room.left == 0
     }
 
-    /// Whether there is more that can be read at once.
+    /// Whether more data can be read without waiting.
     pub fn has_more(&self) -> bool {
         self.open().any(|(_, part)| part.has_more())
     }
 
-    /// Whether there is nothing to wait for: a trouble is told at once.
+    /// Whether to respond without waiting, because a partition has an error or all are full.
     pub fn is_over(&self) -> bool {
         self.parts.iter().any(Result::is_err) || self.open().next().is_none()
     }
 
-    /// Whether something is there that could not be read.
+    /// Whether a partition has data that could not be read.
     pub fn is_stuck(&self) -> bool {
         self.open().any(|(_, part)| part.is_stuck)
     }
 
-    /// What is waited for.
+    /// Returns the lane positions at which to wait for new data.
     pub fn awaited(&self) -> Vec<Wanted> {
         self.open().map(|(_, part)| part.wanted(part.room.left)).collect()
     }
 
-    /// Clients that are ahead of what this region itself writes, each told once. Of what others write this region may only lack the end so far:
-    /// that is waited for.
+    /// Returns each requested offset beyond the end of a locally written lane, once. A mirror may only be lagging, so a
+    /// fetch beyond its end waits instead.
     pub fn ahead(&mut self) -> Vec<Ahead> {
         let parts = self.parts.iter_mut().enumerate();
         let ahead = parts.filter_map(|(at, part)| {
@@ -324,12 +325,12 @@ impl Gathering {
         ahead.collect()
     }
 
-    /// There is no such offset.
+    /// Fails the partition with OFFSET_OUT_OF_RANGE.
     pub fn refuse(&mut self, ahead: &Ahead) {
         self.parts[ahead.part] = Err(ResponseError::OffsetOutOfRange);
     }
 
-    /// How much the answer holds of each stream that it holds something of.
+    /// Returns the bytes collected per stream, omitting streams with none.
     pub fn bytes_by_stream(&self) -> BTreeMap<StreamId, u64> {
         let mut streams = BTreeMap::new();
         for part in self.parts.iter().flatten().filter(|part| part.room.taken > 0) {
@@ -338,7 +339,7 @@ impl Gathering {
         streams
     }
 
-    /// What the client is told of each partition, but for its number.
+    /// Returns each partition's response data, without the partition index set.
     pub fn into_answers(self) -> (Vec<PartitionData>, Held) {
         let answer = |part: Result<Part, ResponseError>| match part {
             Ok(part) => part.into_answer(),
@@ -357,7 +358,7 @@ mod tests {
     use super::*;
     use crate::fake::{self, FakeBus};
 
-    /// Of partitions that clients read from these offsets on, each up to `part` bytes.
+    /// Creates a collector with one partition per start offset in `from`.
     fn gathering(from: &[u64], part: usize, all: usize) -> Gathering {
         let topic = Topic::own(FakeBus::default().stream("orders", 4)).unwrap();
         let read = |(partition, from): (i32, &u64)| {
@@ -366,7 +367,7 @@ mod tests {
         Gathering::new((0..).zip(from).map(read).collect(), all)
     }
 
-    /// A stored batch of one event, as a leader of epoch 5 wrote it.
+    /// Builds a stored batch of one event with leader epoch 5.
     fn stored(offset: u64) -> Bytes {
         stamped(fake::batch(&["event"]), Offset(offset), LogEpoch(5))
     }
@@ -384,13 +385,13 @@ mod tests {
         })
     }
 
-    /// What is asked for: the partition, from where, and whether there is room for batches.
+    /// Returns the partition and offset of each next read, and whether it requests batches.
     fn asked(gathering: &mut Gathering) -> Vec<(u32, u64, bool)> {
         let wanted = gathering.ask();
         wanted.iter().map(|wanted| (wanted.lane.partition.0, wanted.from.0, wanted.bytes > 0)).collect()
     }
 
-    /// How many batches each partition has in the answer.
+    /// Returns the number of batches of each partition in the response.
     fn batches(gathering: Gathering) -> Vec<usize> {
         let (answers, held) = gathering.into_answers();
         let batches = |answer: &PartitionData| answer.records.as_ref().unwrap().len() / stored(0).len();
@@ -435,7 +436,7 @@ mod tests {
         gathering.take(vec![given(7..9, 9)]);
         assert!(!gathering.has(1 << 19) && !gathering.has_more() && !gathering.is_over());
         assert_eq!(asked(&mut gathering), [(0, 9, true)]);
-        // A trouble after that is for the next answer.
+        // A later error is left for the next fetch.
         gathering.take(vec![Err(ApiError::new(Reason::NotLeader, ""))]);
         assert!(gathering.is_over());
         assert_eq!(batches(gathering), [2]);

@@ -1,4 +1,4 @@
-//! Fetch: reads the partitions of a client's session, and waits until there is as much as it wants.
+//! Handles Fetch: reads the partitions of a client's fetch session, and waits for `min_bytes`.
 
 mod aborted;
 mod gathering;
@@ -26,12 +26,12 @@ use crate::session::Session;
 use crate::topic::names::{self, Topic};
 use crate::topic::{find, internal};
 
-/// What is there and could not be read is tried again after this.
+/// Delay before retrying data that exists but could not be read.
 const AGAIN: Duration = Duration::from_millis(50);
 /// Older clients get no notices about transactions: kafkajs, which stops at version 11, ends the whole consumer at that error.
 const TRANSACTION_NOTICES_FROM_VERSION: i16 = 12;
 
-/// Answers Fetch.
+/// Handles Fetch.
 pub(crate) async fn fetch<C: Caller>(
     session: &Session<C>,
     version: i16,
@@ -57,7 +57,7 @@ async fn answer<C: Caller>(
         Ok(turn) => turn,
         Err(error) => return (FetchResponse::default().with_error_code(error.code()), Held::new()),
     };
-    // A larger answer would be followed by a long silence.
+    // A response above the egress limit would be followed by a long throttle.
     let allowed = caller.egress_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
     let mut gathering = Gathering::new(parts(caller, &turn.wishes), terms.most_bytes.min(allowed));
     if terms.read_committed {
@@ -81,12 +81,12 @@ async fn answer<C: Caller>(
     (response.with_throttle_time_ms(Flow::Out.throttle_ms(caller)), held)
 }
 
-/// The id of a session that begins: one that a client of another connection hardly has.
+/// Returns a random session id, which is unlikely to match one from another connection.
 fn new_id() -> i32 {
     (rand::random::<i32>() & i32::MAX).max(1)
 }
 
-/// Finds what a client wants.
+/// Resolves the requested partitions to lanes.
 fn parts<C: Caller>(caller: &C, wishes: &[(Place, Wish)]) -> Vec<Result<Part, ResponseError>> {
     let mut topics = BTreeMap::new();
     let found = |(place, wish): &(Place, Wish)| {
@@ -96,7 +96,7 @@ fn parts<C: Caller>(caller: &C, wishes: &[(Place, Wish)]) -> Vec<Result<Part, Re
     wishes.iter().map(found).collect()
 }
 
-/// A client has the topic from its metadata, so nobody else is asked for one that this node does not know.
+/// Looks a topic up on this node only. The client got it from its metadata, so other nodes are not queried.
 fn topic<C: Caller>(caller: &C, called: &Called) -> Result<Topic, ResponseError> {
     match called {
         Called::Name(name) => {
@@ -111,7 +111,7 @@ fn part(topic: &Topic, partition: i32, wish: &Wish) -> Result<Part, ResponseErro
     if wish.leader_epoch > topic.epoch() {
         return Err(ResponseError::UnknownLeaderEpoch);
     }
-    // The client then looks whether its offset is one of the lane that the topic is now.
+    // The client then checks that its offset is valid in the lane that now backs the topic.
     if (0..topic.epoch()).contains(&wish.leader_epoch) {
         return Err(ResponseError::FencedLeaderEpoch);
     }
@@ -122,14 +122,14 @@ fn part(topic: &Topic, partition: i32, wish: &Wish) -> Result<Part, ResponseErro
     Ok(Part::new(topic.clone(), lane, Offset(from), usize::try_from(wish.max_bytes).unwrap_or(0)))
 }
 
-/// Reads until there is enough, or the client waits no longer.
+/// Reads until `min_bytes` are collected or the deadline passes.
 async fn gather<C: Caller>(caller: &C, gathering: &mut Gathering, least_bytes: usize, deadline: Instant) {
     loop {
         let reading = internal::read(caller, gathering.ask());
         let given = if gathering.is_empty() {
             reading.await
         } else {
-            // Whoever has some of the bus's memory does not wait for more of it for long.
+            // A fetch that already holds read memory must not wait indefinitely for more.
             let Ok(given) = timeout_at(deadline, reading).await else { return };
             given
         };
@@ -157,8 +157,9 @@ async fn gather<C: Caller>(caller: &C, gathering: &mut Gathering, least_bytes: u
     }
 }
 
-/// Refuses offsets that this region has not written yet. A read may know less of its end than a client that has read elsewhere, so whoever
-/// knows is asked: a client that is refused begins anew, and reads all again or skips some.
+/// Rejects offsets that this region has not written yet. A read may see an older end offset than the client saw on
+/// another node, so the extents are checked first: a wrongly rejected client resets its offset, and rereads or skips
+/// events.
 async fn refuse_ahead<C: Caller>(caller: &C, gathering: &mut Gathering) {
     for ahead in gathering.ahead() {
         let extents = caller.extents(ahead.topic.stream(), None).await;

@@ -1,4 +1,4 @@
-//! What a Fetch asks for, within what an answer may be. Pure.
+//! Extracts the options and partitions of a Fetch request, and applies the server's limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,31 +8,30 @@ use uuid::Uuid;
 
 use crate::fetch_sessions::{Asked, Called, Place, Wish};
 
-/// The most bytes of an answer: it is in memory until the client has it.
+/// Limits memory use, because a response is buffered until it has been sent.
 const MOST_BYTES: usize = 16 * 1024 * 1024;
-/// The longest wait. What was read meanwhile takes memory from others.
+/// Limits how long a waiting fetch holds the memory of the batches that it has read.
 const LONGEST_WAIT: Duration = Duration::from_secs(30);
-/// Topics are called by their ids from this version on.
+/// First Fetch version that identifies topics by id.
 const BY_ID: i16 = 13;
 
-/// How much a client wants at once, and how long it waits for that.
+/// The size limits, wait time and isolation level of a fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Terms {
     pub least_bytes: usize,
     pub most_bytes: usize,
     pub wait: Duration,
-    /// Whether it wants to know of transactions that were aborted.
+    /// Whether the isolation level is `read_committed`.
     pub read_committed: bool,
 }
 
 impl Terms {
-    /// Those of a request.
     pub fn of(request: &FetchRequest) -> Self {
         let most_bytes = usize::try_from(request.max_bytes).unwrap_or(0).min(MOST_BYTES);
         let least_bytes = usize::try_from(request.min_bytes).unwrap_or(0);
         let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(LONGEST_WAIT);
         Self {
-            // Whoever wants nothing for certain does not wait either, but is given what there is.
+            // With `min_bytes` 0 the fetch does not wait, but still returns the available data.
             least_bytes: least_bytes.max(1),
             most_bytes,
             wait: if least_bytes == 0 { Duration::ZERO } else { wait },
@@ -41,11 +40,11 @@ impl Terms {
     }
 }
 
-/// What a request of a version says to its session.
+/// Extracts the fields of a request that update its fetch session.
 pub(crate) fn asked(version: i16, request: FetchRequest) -> Asked {
     let by_id = version >= BY_ID;
     let called = |name: &TopicName, id: Uuid| {
-        // The name is copied: it would keep all of the request in memory.
+        // Copy the name, because a slice would keep the whole request in memory.
         if by_id { Called::Id(id) } else { Called::Name(Arc::from(name.as_str())) }
     };
     let mut wishes = Vec::new();

@@ -1,4 +1,4 @@
-//! Fetch against a bus in memory.
+//! Tests of Fetch against the in-memory backend.
 
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
@@ -9,7 +9,7 @@ use meridian_types::{Lane, Partition};
 use super::*;
 use crate::fake::{ELSEWHERE, FakeBus, FakeCaller, HERE, batch};
 
-/// A client that reads stream `orders`, of three partitions.
+/// A client of the stream `orders`, which has three partitions.
 struct Client {
     bus: FakeBus,
     caller: FakeCaller,
@@ -17,7 +17,7 @@ struct Client {
     lane: Lane,
 }
 
-/// A partition of an answer.
+/// One decoded partition of a fetch response.
 #[derive(Debug, PartialEq)]
 struct Got {
     partition: i32,
@@ -60,7 +60,7 @@ fn got(answer: PartitionData) -> Got {
     Got { partition: answer.partition_index, error, end: answer.high_watermark, offsets }
 }
 
-/// Reads partitions from these offsets on, and waits ten seconds for a byte.
+/// Builds a request for these partitions and offsets that waits up to ten seconds for one byte.
 fn request(topic: &'static str, partitions: &[(i32, i64)]) -> FetchRequest {
     let partition = |(partition, offset): &(i32, i64)| {
         FetchPartition::default()
@@ -115,7 +115,7 @@ async fn an_offset_that_there_is_not_is_refused_unless_it_may_still_come() {
     let errors = client.got(request("orders", &[(0, 0), (0, 3), (0, -1)])).await;
     assert!(errors.iter().all(|got| got.error == Some(ResponseError::OffsetOutOfRange)), "{errors:?}");
 
-    // What eu has written may have been read there.
+    // The client may have read further in `eu` than this mirror has replicated.
     let began = Instant::now();
     let ahead = client.got(request("eu.orders", &[(0, 5)])).await;
     assert_eq!(ahead, [Got { partition: 0, error: None, end: 1, offsets: vec![] }]);
@@ -149,7 +149,7 @@ async fn a_stalled_or_skipped_transaction_is_reported_once_and_costs_no_events()
     client.append(0, &["a"]);
     client.append(0, &["b"]);
     client.append(1, &["other"]);
-    // The error and the offsets of partition 0.
+    // Fetches and returns the error and the offsets of partition 0.
     let fetch = async |id: &'static str, version: i16, from: i64| {
         let notices = node.of_client([127, 0, 0, 1].into(), StrBytes::from_static_str(id));
         let request = request("orders", &[(0, from), (1, 0)]).with_isolation_level(1);
@@ -198,7 +198,7 @@ async fn in_a_session_every_partition_has_its_turn() {
         client.append(partition, &["a"]);
         client.append(partition, &["b"]);
     }
-    // There is room for one batch.
+    // Only one batch fits in each response.
     let first = request("orders", &[(0, 0), (1, 0), (2, 0)]).with_max_bytes(1).with_session_epoch(0);
     let response = client.fetch(first).await;
     let session = response.session_id;

@@ -1,4 +1,4 @@
-//! The bus's groups that Kafka's groups are: one of each stream, by the same name.
+//! Backend calls on the native groups behind a Kafka group: one per stream, all with the same name.
 
 use std::collections::BTreeMap;
 
@@ -8,23 +8,22 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::Caller;
 
-/// So many are asked for at once.
 const AT_ONCE: usize = 16;
 
-/// How the bus is told of a stream.
+/// Builds a reference to a stream in the caller's tenant.
 pub(super) fn stream_ref(stream: &str) -> v1::StreamRef {
     v1::StreamRef { tenant: String::new(), stream: stream.to_owned() }
 }
 
-/// Those that a client may see, work queues aside. With a name, those of that name alone.
+/// Lists the consumer groups that the client may see, without work queues. A non-empty `name` filters by group name.
 ///
 /// # Errors
-/// The bus does not know them all now.
+/// The backend cannot list all groups at the moment.
 pub(super) async fn list<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::GroupSummary>, ApiError> {
     Ok(both(caller, name).await?.0)
 }
 
-/// The same of work queues.
+/// Like [`list`], but for work queues.
 ///
 /// # Errors
 /// See [`list`].
@@ -32,7 +31,7 @@ pub(super) async fn queues<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::
     Ok(both(caller, name).await?.1)
 }
 
-/// [`list`] and [`queues`] at once.
+/// Returns the results of [`list`] and [`list_queues`] from a single listing.
 ///
 /// # Errors
 /// See [`list`].
@@ -57,15 +56,14 @@ pub(super) async fn both<C: Caller>(
     }
 }
 
-/// The stream of a group's row.
 pub(super) fn stream_of(group: &v1::GroupSummary) -> &str {
     group.stream.as_ref().map_or("", |stream| &stream.stream)
 }
 
-/// A group of a stream; none: there is none, or it is a work queue.
+/// Returns a stream's consumer group, or `None` if it does not exist or is a work queue.
 ///
 /// # Errors
-/// Those of the call.
+/// The backend call fails.
 pub(super) async fn get<C: Caller>(
     caller: &C,
     stream: &str,
@@ -74,10 +72,10 @@ pub(super) async fn get<C: Caller>(
     Ok(either(caller, stream, name).await?.filter(|group| group.queue.is_none()))
 }
 
-/// A work queue of a stream; none: there is none, or it is another group.
+/// Returns a stream's work queue, or `None` if it does not exist or is a consumer group.
 ///
 /// # Errors
-/// Those of the call.
+/// The backend call fails.
 pub(super) async fn queue<C: Caller>(
     caller: &C,
     stream: &str,
@@ -86,10 +84,10 @@ pub(super) async fn queue<C: Caller>(
     Ok(either(caller, stream, name).await?.filter(|group| group.queue.is_some()))
 }
 
-/// A group or a work queue of a stream, if there is one.
+/// Returns a stream's consumer group or work queue, if it exists.
 ///
 /// # Errors
-/// Those of the call.
+/// The backend call fails.
 pub(super) async fn either<C: Caller>(
     caller: &C,
     stream: &str,
@@ -104,10 +102,10 @@ pub(super) async fn either<C: Caller>(
     }
 }
 
-/// Deletes a group or a work queue of a stream.
+/// Deletes a stream's consumer group or work queue.
 ///
 /// # Errors
-/// Those of the call.
+/// The backend call fails.
 pub(super) async fn delete_on<C: Caller>(
     caller: &C,
     stream: &str,
@@ -118,7 +116,7 @@ pub(super) async fn delete_on<C: Caller>(
     Ok(())
 }
 
-/// What is committed in a group of a stream.
+/// Returns a group's committed positions by lane.
 pub(super) fn committed(group: Option<v1::Group>) -> BTreeMap<Lane, v1::CommittedLane> {
     let lanes = group.into_iter().flat_map(|group| group.committed);
     lanes.filter_map(|known| Some((Lane::try_from(known.lane.as_ref()?).ok()?, known))).collect()
@@ -136,7 +134,7 @@ pub(super) fn positions(group: Option<v1::Group>) -> BTreeMap<Lane, v1::Committe
     lanes
 }
 
-/// What comes of all, in their order.
+/// Runs futures with bounded concurrency and returns their outputs in order.
 pub(super) fn at_once<F: Future>(all: Vec<F>) -> impl Future<Output = Vec<F::Output>> {
     stream::iter(all).buffered(AT_ONCE).collect()
 }

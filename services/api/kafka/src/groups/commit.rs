@@ -1,4 +1,4 @@
-//! OffsetCommit: keeps how far topics are read, in the bus's groups of their streams.
+//! Handles OffsetCommit by storing offsets in the native group of each stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,19 +28,19 @@ use crate::topic::find;
 use crate::topic::names::Topic;
 use crate::{Caller, refusals};
 
-/// So long a commit waits until the group has its place in the bus's.
+/// How long a commit waits for the proxy member to join the native group.
 const PLACED_WITHIN: Duration = Duration::from_secs(5);
-/// How often it is tried as whoever has the place now.
+/// Maximum number of commit attempts, each with the proxy member's latest state.
 const TRIES: usize = 3;
 
-/// What is committed of a stream: the next offset of each lane, and a text beside it.
+/// The offsets to commit for one stream: the next offset and a metadata note per lane.
 pub(super) struct Positions {
     pub stream: StreamId,
     pub name: StreamName,
     pub lanes: BTreeMap<Lane, (Offset, String)>,
 }
 
-/// Answers OffsetCommit.
+/// Handles OffsetCommit.
 pub(crate) async fn offset_commit<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -60,15 +60,15 @@ pub(crate) async fn offset_commit<C: Caller>(
     OffsetCommitResponse::default().with_topics(topics.collect())
 }
 
-/// A commit whose topics were looked up.
+/// A commit request whose topics have been looked up.
 pub(super) struct Asked<'a> {
     request: &'a OffsetCommitRequest,
     found: Vec<Result<Topic, ApiError>>,
-    /// What is wrong with a partition by itself, or which lane it is.
+    /// The lane or error of each requested partition, by topic.
     lanes: Vec<Vec<Result<Lane, ResponseError>>>,
 }
 
-/// The group that a commit is for, which may have no members here, and its positions by stream.
+/// The group's name, the group if it has members on this node, and the offsets by stream.
 type Admitted<C> = (GroupName, Option<Arc<Group<C>>>, Vec<Positions>);
 
 impl<'a> Asked<'a> {
@@ -79,10 +79,10 @@ impl<'a> Asked<'a> {
         Self { request, found, lanes }
     }
 
-    /// What is to be kept. `checks_member`: only if whoever sends it may commit now.
+    /// Returns the offsets to commit. With `check_membership`, also checks that the sender may commit now.
     ///
     /// # Errors
-    /// What its client is to be told.
+    /// The Kafka error to return to the client.
     pub async fn admit<C: Caller>(
         &self,
         session: &Session<C>,
@@ -92,7 +92,8 @@ impl<'a> Asked<'a> {
         let name = GroupName::of(session.caller(), &request.group_id)?;
         let (mut by_stream, mut partitions) = (BTreeMap::<StreamId, Positions>::new(), Vec::new());
         for ((topic, found), lanes) in request.topics.iter().zip(found).zip(lanes) {
-            // In the internal topic there is nothing to have read. Who has it by a pattern commits it with the others, and must not fail.
+            // The internal topic has no events. Pattern subscribers commit it along with other topics, so ignore it
+            // instead of failing.
             let Some(found) = found.as_ref().ok().filter(|found| !found.is_internal()) else { continue };
             let stream = found.stream();
             let all = by_stream.entry(stream.id).or_insert_with(|| Positions {
@@ -129,7 +130,7 @@ impl<'a> Asked<'a> {
         Ok((name, group, by_stream.into_values().collect()))
     }
 
-    /// Each topic, with the error code of each of its partitions.
+    /// Returns the error code of each partition, grouped by topic.
     pub fn codes(
         &self,
         refused: impl Fn(&Lane) -> Option<ResponseError>,
@@ -165,7 +166,7 @@ fn lanes_of(
     topic.partitions.iter().map(lane).collect()
 }
 
-/// Has the bus keep all that can be. What it refuses of it.
+/// Commits the offsets of all streams. Returns the errors of the lanes that failed.
 async fn keep_all<C: Caller>(
     session: &Session<C>,
     asked: &Asked<'_>,
@@ -177,7 +178,7 @@ async fn keep_all<C: Caller>(
     for (positions, kept) in all.iter().zip(at_once(kept).await) {
         let lanes = positions.lanes.keys().copied();
         match kept {
-            // Others have these partitions: members of the bus's own group, or those of the next coordinator.
+            // These partitions belong to native members or to the next coordinator.
             Ok(lost) => refused.extend(
                 lanes
                     .filter(|lane| lost.contains(&lane.partition.0))
@@ -189,11 +190,11 @@ async fn keep_all<C: Caller>(
     Ok(refused)
 }
 
-/// Has the bus keep positions on behalf of a client, as the member that the group is there. Without members it is nobody's. The partitions that
-/// others have.
+/// Commits one stream's offsets as the group's proxy member, or without a member if there is none. Returns the
+/// partitions that other members own.
 ///
 /// # Errors
-/// Those of the calls.
+/// A backend call fails.
 pub(super) async fn keep<C: Caller>(
     caller: &C,
     group: Option<&Group<C>>,
@@ -230,7 +231,7 @@ pub(super) async fn keep<C: Caller>(
         }
         lost = kept.lost.into_iter().collect();
         if is_nobodys {
-            // There may be no group of this stream yet.
+            // The stream's native group may not exist yet.
             let create = v1::CreateGroupRequest {
                 stream: Some(stream_ref(positions.name.as_str())),
                 group: name.name.to_string(),
@@ -257,7 +258,7 @@ fn request(
             notes.push(v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });
         }
     }
-    // One that it does not have is named all the same: then it is told that it has lost it.
+    // Include partitions that the proxy member does not own, so that the backend reports them as lost.
     let held = |&partition: &u32| v1::HeldPartition {
         partition,
         epoch: epochs.get(&partition).copied().unwrap_or_default(),

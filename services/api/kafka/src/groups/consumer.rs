@@ -1,4 +1,4 @@
-//! Members of Kafka's consumer protocol (KIP-848): ConsumerGroupHeartbeat, ConsumerGroupDescribe.
+//! Handles ConsumerGroupHeartbeat and ConsumerGroupDescribe, the APIs of Kafka's consumer protocol (KIP-848).
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -27,10 +27,10 @@ use crate::session::Session;
 use crate::topic::pattern::BadPattern;
 use crate::topic::{find, names};
 
-/// The epoch by which a member leaves.
+/// The epoch that a member sends to leave the group.
 const LEAVES: i32 = -1;
 
-/// Why a member is refused, and what is wrong, where the number alone does not say it.
+/// A Kafka error code, with a message if the code alone is unclear.
 struct Refused {
     error: ResponseError,
     message: Option<String>,
@@ -53,14 +53,14 @@ fn invalid(message: &str) -> Refused {
     Refused { error: ResponseError::InvalidRequest, message: Some(message.to_owned()) }
 }
 
-/// Answers ConsumerGroupHeartbeat.
+/// Handles ConsumerGroupHeartbeat.
 pub(crate) async fn consumer_group_heartbeat<C: Caller>(
     session: &Session<C>,
     _version: i16,
     request: ConsumerGroupHeartbeatRequest,
 ) -> ConsumerGroupHeartbeatResponse {
     let response = ConsumerGroupHeartbeatResponse::default();
-    // Older clients have theirs made here.
+    // Older clients expect the server to generate the member id.
     let is_nameless = request.member_id.is_empty() && request.member_epoch == 0;
     let member = if is_nameless { Uuid::new_v4().to_string().into() } else { kept(&request.member_id) };
     match hear(session, &member, &request).await {
@@ -130,7 +130,8 @@ async fn hear<C: Caller>(
             may_read.insert(name);
         }
     }
-    // What it sees and may not read is not asked for again until something changes.
+    // Drop the topics that the member can see but not read, so that they are not checked again until the metadata
+    // changes.
     let matched = matched.as_ref().map(|matched| {
         let names = matched.names.iter().filter(|name| may_read.contains(&***name));
         Matched { names: names.cloned().collect(), ..matched.clone() }
@@ -164,7 +165,8 @@ async fn hear<C: Caller>(
     Ok(response)
 }
 
-/// What a member reads by names, and by a pattern. What it does not say is as it was, and an empty pattern is none.
+/// Returns a member's subscription by name and by pattern. Omitted fields keep their values, and an empty pattern
+/// removes the pattern.
 async fn reads<C: Caller>(
     session: &Session<C>,
     group: &GroupName,
@@ -189,7 +191,7 @@ async fn reads<C: Caller>(
     Ok((named, Some(session.groups().patterns.find(session.caller(), pattern, had).await?)))
 }
 
-/// Answers ConsumerGroupDescribe.
+/// Handles ConsumerGroupDescribe.
 pub(crate) async fn consumer_group_describe<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -224,12 +226,12 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
         all.members.extend(more.members);
         all
     });
-    // Clients then ask with DescribeGroups, which shows a classic group or refuses them.
+    // Clients fall back to DescribeGroups, which describes a classic group or rejects the request.
     merged.ok_or(ResponseError::GroupIdNotFound)
 }
 
 fn shown<C: Caller>(caller: &C, id: &str, member: &Member) -> ShownMember {
-    /// Kafka's number of members of this protocol.
+    /// Kafka's member type code for the consumer protocol.
     const MODERN: i8 = 1;
     let partitions = |of: BTreeMap<Uuid, Vec<i32>>| {
         let of = of.into_iter().filter_map(|(id, partitions)| {

@@ -1,4 +1,4 @@
-//! OffsetFetch: where a group goes on.
+//! Handles OffsetFetch, which returns the offsets at which a group resumes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,23 +26,23 @@ use crate::topic::names::Topic;
 use crate::topic::{find, internal};
 use crate::{Caller, StreamView, refusals, transactions};
 
-/// A topic of which somebody wants to know where to go on.
+/// A topic and the partitions whose offsets are requested.
 #[derive(Clone)]
 struct Wanted {
     name: TopicName,
     partitions: Vec<i32>,
 }
 
-/// What there is of it.
+/// A group's offsets in one topic.
 struct Found {
     name: TopicName,
     partitions: Vec<Position>,
 }
 
-/// Where a partition is read on.
+/// A group's committed offset in one partition.
 struct Position {
     partition: i32,
-    /// -1: nothing was committed.
+    /// -1 if nothing was committed.
     next: i64,
     epoch: i32,
     note: StrBytes,
@@ -54,21 +54,21 @@ impl Position {
         Self { partition, next: -1, epoch: NO_EPOCH, note: StrBytes::new(), error }
     }
 
-    /// A transaction is about to move it: the client asks again.
+    /// Reports that an open transaction is about to change the offset. The client retries.
     fn unstable(partition: i32) -> Self {
         Self::none(partition, ResponseError::UnstableOffsetCommit.code())
     }
 
     fn of(topic: &Topic, partition: i32, known: &v1::CommittedLane) -> Self {
         let Committed { offset, epoch, metadata } = notes::told(known.next, &known.note);
-        // A client that is given an epoch asks where that ends. A group that has moved here may be ahead of this region's copy of what another
-        // one writes: its members are to wait for the rest, and would take the log for truncated.
+        // A client that gets an epoch asks where that epoch ends. A group that has moved here may be ahead of this
+        // region's mirror; its members must wait for the rest, but would assume that the log was truncated.
         let epoch = if topic.is_own() { epoch } else { NO_EPOCH };
         Self { partition, next: offset, epoch, note: text(metadata), error: 0 }
     }
 }
 
-/// Answers OffsetFetch. From version 8 on it asks for several groups.
+/// Handles OffsetFetch. From version 8, a request can name several groups.
 pub(crate) async fn offset_fetch<C: Caller>(
     session: &Session<C>,
     version: i16,
@@ -90,7 +90,7 @@ pub(crate) async fn offset_fetch<C: Caller>(
     });
     match fetch(session, &request.group_id, None, wanted.clone(), request.require_stable).await {
         Ok(found) => response.with_topics(found.into_iter().map(topic).collect()),
-        // Version 1 has no other place for it.
+        // Version 1 has no top-level error code.
         Err(error) if version == 1 => {
             let none = |wanted: Wanted| {
                 let none = |partition| Position::none(partition, error.code());
@@ -162,11 +162,11 @@ async fn fetch<C: Caller>(
         let group = session.groups().find(&name, caller, member).ok_or(ResponseError::UnknownMemberId)?;
         group.look(|members| match members {
             Members::Modern(modern) => modern.check_fetch(member, epoch),
-            // Those of the other protocol do not say who they are.
+            // Classic members do not identify themselves in this request.
             Members::Classic(_) => Ok(()),
         })?;
     }
-    // Before the positions: a transaction that ends meanwhile has moved them by then.
+    // Check transactions before reading offsets, so that the offsets include any transaction that ends in between.
     let moving = match only_stable {
         true => transactions::moving(caller, name.name.as_str())
             .await
@@ -209,7 +209,7 @@ async fn fetch<C: Caller>(
             Err(error) if error.reason == Reason::PermissionDenied => {
                 Position::none(partition, refusals::code(error))
             }
-            // Of a topic that is not there nothing was committed. That is no error: clients would give up.
+            // An unknown topic has no committed offset. Do not return an error, because clients would stop.
             Err(_) => Position::none(partition, 0),
         };
         Found { name: wanted.name, partitions: wanted.partitions.into_iter().map(position).collect() }
@@ -252,7 +252,7 @@ async fn resume_at<C: Caller>(
     Ok(lanes)
 }
 
-/// All that is committed under a group's name. What the client may not see is left out, as are topics that are no more.
+/// Returns all committed offsets of a group, except for deleted topics and those that the client may not see.
 async fn fetch_all<C: Caller>(caller: &C, name: &GroupName, moving: &[Lane]) -> Result<Vec<Found>, ApiError> {
     let streams = list(caller, name.name.as_str()).await?;
     let groups = streams.iter().map(|group| get(caller, stream_of(group), &name.name)).collect();

@@ -1,4 +1,4 @@
-//! FindCoordinator: which node looks after a group, or after transactions.
+//! Handles FindCoordinator for groups and transactions.
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
@@ -8,14 +8,14 @@ use super::text;
 use crate::session::Session;
 use crate::{Broker, Caller, group_ids, transactions};
 
-/// What a coordinator is asked for that looks after a group.
+/// The coordinator key is a group id.
 const OF_GROUPS: i8 = 0;
-/// The same for a transactional id.
+/// The coordinator key is a transactional id.
 const OF_TRANSACTIONS: i8 = 1;
-/// There is no such node.
+/// Broker id in error responses.
 const NOBODY: BrokerId = BrokerId(-1);
 
-/// Answers FindCoordinator.
+/// Handles FindCoordinator.
 pub(crate) async fn find_coordinator<C: Caller>(
     session: &Session<C>,
     version: i16,

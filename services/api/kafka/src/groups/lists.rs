@@ -1,7 +1,7 @@
-//! What groups there are, and who is in them: ListGroups, DescribeGroups.
+//! Handles ListGroups and DescribeGroups.
 //!
-//! Groups whose members speak the bus's own protocol are shown, too: their positions are topics' offsets as those of any other. Work queues
-//! are share groups.
+//! Groups of native clients are included, because their positions are topic offsets like any other. Work queues appear
+//! as share groups.
 
 use std::collections::BTreeMap;
 
@@ -28,17 +28,17 @@ use crate::session::Session;
 use crate::topic::{find, names};
 use crate::{Caller, group_ids, refusals};
 
-/// The type of share groups, and of their protocol.
+/// Group type and protocol type of share groups.
 const SHARE: &str = "share";
 
-/// A row of the list.
+/// One group in a ListGroups response.
 struct Row {
     protocol_type: String,
     state: &'static str,
     kind: &'static str,
 }
 
-/// Answers ListGroups. Clients ask each node: it lists what it looks after.
+/// Handles ListGroups. Clients query every node, so each lists only the groups that it coordinates.
 pub(crate) async fn list_groups<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -68,7 +68,7 @@ async fn rows<C: Caller>(session: &Session<C>) -> Result<BTreeMap<String, Row>, 
     let caller = session.caller();
     let of_group = |error| refusals::of_group(&error);
     let (me, tenant) = (caller.world().me, caller.tenant().map_err(of_group)?);
-    // The bus would still count those whose last member has just gone.
+    // Otherwise the backend would still count the proxy of a group whose last member has just left.
     for group in session.groups().of(&tenant) {
         group.until_left().await;
     }
@@ -96,7 +96,7 @@ async fn rows<C: Caller>(session: &Session<C>) -> Result<BTreeMap<String, Row>, 
             }
         });
         let name = group.name.name.to_string();
-        // What the client may not see of the bus's groups it does not see here.
+        // Hide groups whose native group the client may not see.
         let streams = group.streams();
         let sees_stream = streams.iter().any(|stream| caller.known(stream.as_str()).is_some());
         if let Some(row) = row
@@ -106,16 +106,16 @@ async fn rows<C: Caller>(session: &Session<C>) -> Result<BTreeMap<String, Row>, 
         }
     }
     for queue in queues {
-        // Another node lists it.
+        // Skip queues that another node coordinates.
         let Ok(name) = GroupName::of(caller, &queue.group) else { continue };
         let state = if has_members(session, &name) { "Stable" } else { "Empty" };
-        // A name is listed once, and stays a consumer group's.
+        // Each name is listed once, and a consumer group takes precedence.
         rows.entry(queue.group).or_insert(Row { protocol_type: SHARE.to_owned(), state, kind: SHARE });
     }
     Ok(rows)
 }
 
-/// Answers DescribeGroups.
+/// Handles DescribeGroups.
 pub(crate) async fn describe_groups<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -177,7 +177,8 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
     Ok(shown.with_members(members.collect()))
 }
 
-/// Members of Kafka's protocols; none: there are none. Newer tools ask for those of the consumer protocol by a request of its own.
+/// Describes a group's Kafka members, or returns `None` if it has none. Newer tools use ConsumerGroupDescribe for
+/// consumer-protocol groups.
 fn of_members<C: Caller>(caller: &C, members: &Members) -> Option<DescribedGroup> {
     let classic = match members {
         _ if members.are_none() => return None,
@@ -221,20 +222,20 @@ fn of_modern<C: Caller>(caller: &C, modern: &Modern) -> DescribedGroup {
         .with_members(members.collect())
 }
 
-/// What a member of the bus's own group reads of a topic.
+/// Returns the partitions of a topic that a native member owns.
 fn read_by(group: &v1::Group, member: &v1::GroupMember, topic: &str) -> TopicPartition {
     let its = group.partitions.iter().filter(|partition| partition.member == member.member);
     let partitions = its.map(|partition| partition.partition.cast_signed()).collect();
     TopicPartition::default().with_topic(TopicName(text(topic))).with_partitions(partitions)
 }
 
-/// As the leaders of Kafka's groups write it.
+/// Encodes an assignment in the format that Kafka group leaders use.
 fn assignment(has: Vec<TopicPartition>) -> Bytes {
     const VERSION: i16 = 0;
     let mut bytes = BytesMut::new();
     bytes.put_i16(VERSION);
     let assignment = ConsumerProtocolAssignment::default().with_assigned_partitions(has);
-    // A topic's name is never too long to be written.
+    // Encoding fails only for over-long strings, which topic names never are.
     let is_written = assignment.encode(&mut bytes, VERSION).is_ok();
     if is_written { bytes.freeze() } else { Bytes::new() }
 }

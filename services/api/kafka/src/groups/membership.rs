@@ -1,4 +1,4 @@
-//! Members of Kafka's classic protocol: JoinGroup, SyncGroup, Heartbeat, LeaveGroup.
+//! Handles JoinGroup, SyncGroup, Heartbeat and LeaveGroup, the APIs of Kafka's classic group protocol.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::coordinator::group::Members;
 use crate::messages;
 use crate::session::Session;
 
-/// Of sessions, in milliseconds.
+/// Session timeouts that clients may request.
 const SESSION: std::ops::RangeInclusive<i32> = 1_000..=1_800_000;
 
 fn who(member: &str, instance: Option<&StrBytes>) -> Who {
@@ -58,7 +58,7 @@ fn done(answer: Answer) -> Result<(), ResponseError> {
     }
 }
 
-/// Answers JoinGroup, once the member's generation begins.
+/// Handles JoinGroup. Responds when the member's generation starts.
 pub(crate) async fn join_group<C: Caller>(
     session: &Session<C>,
     version: i16,
@@ -99,7 +99,7 @@ async fn join<C: Caller>(
         return Err(ResponseError::InvalidSessionTimeout);
     }
     let millis = |millis: i32| Duration::from_millis(u64::try_from(millis).unwrap_or_default());
-    // Version 0 has one time for both.
+    // Version 0 uses the session timeout as the rebalance timeout.
     let patience = if request.rebalance_timeout_ms > 0 {
         request.rebalance_timeout_ms
     } else {
@@ -140,16 +140,16 @@ async fn join<C: Caller>(
     Ok(answer)
 }
 
-/// The topics that a member reads, as far as it says so in a way that all consumers have. None: it is none.
+/// Returns the topics in a member's standard consumer subscription. Empty for other protocol types.
 fn subscribed(join: &Join) -> Vec<StrBytes> {
     let first = join.profile.protocols.first().filter(|_| *join.protocol_type == *CONSUMER);
     let mut metadata = first.map(|protocol| protocol.metadata.clone()).unwrap_or_default();
-    // Later versions only add to what the first one has.
+    // Later versions only append fields, so decode as version 0.
     let subscription = metadata.try_get_i16().ok().and_then(|_| messages::read(metadata, 0).ok());
     subscription.map(|subscription: ConsumerProtocolSubscription| subscription.topics).unwrap_or_default()
 }
 
-/// Answers SyncGroup, once the leader has said who gets what.
+/// Handles SyncGroup. Responds when the leader has sent the assignments.
 pub(crate) async fn sync_group<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -173,7 +173,7 @@ pub(crate) async fn sync_group<C: Caller>(
     }
 }
 
-/// Answers Heartbeat.
+/// Handles Heartbeat.
 pub(crate) async fn heartbeat<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -185,7 +185,7 @@ pub(crate) async fn heartbeat<C: Caller>(
         .with_error_code(code(done(ask(session, &request.group_id, &request.member_id, beat).await)))
 }
 
-/// Answers LeaveGroup. From version 3 on tools may name members of others by their instance ids.
+/// Handles LeaveGroup. From version 3, admin tools can remove other members by instance id.
 pub(crate) async fn leave_group<C: Caller>(
     session: &Session<C>,
     version: i16,
@@ -230,7 +230,7 @@ async fn leave<C: Caller>(
         let mut left = Err(ResponseError::UnknownMemberId);
         for group in groups {
             left = if group.look(|members| matches!(members, Members::Modern(_))) {
-                // Its members leave by their signs of life. This is a tool, which says that one does not come back.
+                // Consumer-protocol members leave by heartbeat, so this is an admin tool removing one permanently.
                 group.leave(&who, false)
             } else {
                 done(group.ask(Ask::Leave(who.clone())).await)

@@ -1,7 +1,7 @@
-//! What Kafka's clients ask of groups. Flows in: requests of clients that were let in. Flows out: answers in the version that was asked for.
+//! Handlers for Kafka's group APIs.
 //!
-//! Who belongs to a group, and what its members read, `coordinator` knows. Positions are the bus's, in its group of that name of each stream, and
-//! so is whether the client may touch them.
+//! `coordinator` tracks members and their subscriptions. The backend stores committed offsets, in the native group of
+//! the same name on each stream, and checks permissions.
 
 mod bus_groups;
 mod commit;
@@ -38,25 +38,25 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_coordination::kafka::assignors::TopicPartition;
 use uuid::Uuid;
 
-/// What groups are for whose members read topics.
+/// Protocol type of groups whose members consume topics.
 const CONSUMER: &str = "consumer";
 
-/// As answers have it.
+/// Converts a value to the string type of Kafka messages.
 fn text(text: impl ToString) -> StrBytes {
     StrBytes::from_string(text.to_string())
 }
 
-/// A copy: what groups keep must not hold on to the request that it came in.
+/// Copies a string, so that group state does not keep the request buffer alive.
 fn kept(text: &str) -> Arc<str> {
     text.into()
 }
 
-/// By topic, as messages have it.
+/// Groups partition numbers by topic id.
 fn by_topic<'a>(has: impl Iterator<Item = &'a TopicPartition>) -> BTreeMap<Uuid, Vec<i32>> {
     per_topic(has.map(|has| (*has, has.partition)))
 }
 
-/// The same of what is said of each partition.
+/// Groups per-partition values by topic id.
 fn per_topic<T>(all: impl Iterator<Item = (TopicPartition, T)>) -> BTreeMap<Uuid, Vec<T>> {
     let mut topics: BTreeMap<Uuid, Vec<T>> = BTreeMap::new();
     for (partition, one) in all {

@@ -1,23 +1,24 @@
-//! A committed offset, its leader epoch and its metadata as the bus keeps them: a position, and a note beside it. Pure.
+//! Encodes a Kafka committed offset, leader epoch and metadata as a native position and note.
 //!
-//! A note is `[␁ epoch ␁] [␀ offset ␀] metadata`. Whatever moves a position without a note, as `meridian group reset` does, leaves it without an epoch.
+//! A note is `[␁ epoch ␁] [␀ offset ␀] metadata`. Moving a position without a note, as `meridian group reset` does,
+//! clears the epoch.
 //!
-//! Kafka keeps offsets below 0 too, which say that there is no position: kafkajs sets groups back so, and wants to find the number again. For the
-//! bus such a group is at the start, where it misses nothing, and the note has the number.
+//! Kafka also stores negative offsets, which mean "no position". kafkajs resets groups that way and expects to read the
+//! number back. The native position is then the start of the lane, so nothing is missed, and the note holds the number.
 
 use std::str::FromStr;
 
 use meridian_types::Offset;
 
-/// The longest note that the bus keeps, and the longest metadata that Kafka does.
+/// Maximum length of a native note, and of Kafka's offset metadata.
 const BYTES: usize = 4096;
-/// What is said for an epoch where there is none.
+/// Kafka's value for an unknown leader epoch.
 pub(super) const NO_EPOCH: i32 = -1;
-/// Before and behind each of the numbers. No text of a client's begins so.
+/// Delimiters around the numbers in a note. Client metadata is not expected to start with these characters.
 const OFFSET: char = '\0';
 const EPOCH: char = '\u{1}';
 
-/// What a client commits of a partition.
+/// The offset, leader epoch and metadata that a client commits for a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Committed<'a> {
     pub offset: i64,
@@ -25,13 +26,14 @@ pub(super) struct Committed<'a> {
     pub metadata: &'a str,
 }
 
-/// What is kept of it. Clients do without an epoch, so it is left out where the metadata leaves no room.
+/// Returns the native position and note. The epoch is optional for clients, so it is omitted if the note would be too
+/// long.
 pub(super) fn kept(Committed { offset, epoch, metadata }: Committed<'_>) -> (Offset, String) {
     let (next, note) = match u64::try_from(offset) {
         Ok(next) => (Offset(next), metadata.to_owned()),
         Err(_) => (Offset::ZERO, format!("{OFFSET}{offset}{OFFSET}{metadata}")),
     };
-    // Metadata that begins as an epoch does must not be taken for one.
+    // Also write the epoch if the metadata starts with its delimiter, so that decoding is unambiguous.
     let with_epoch = (epoch >= 0 || note.starts_with(EPOCH)).then(|| format!("{EPOCH}{epoch}{EPOCH}{note}"));
     (next, with_epoch.filter(|note| note.len() <= BYTES).unwrap_or(note))
 }
@@ -44,7 +46,7 @@ pub(super) fn is_storable(committed: Committed<'_>) -> bool {
     note.len() <= BYTES && (decoded.offset, decoded.metadata) == (committed.offset, committed.metadata)
 }
 
-/// What was committed.
+/// The inverse of [`encode`].
 pub(super) fn told(next: u64, note: &str) -> Committed<'_> {
     let (epoch, note) = number::<i32>(note, EPOCH).unwrap_or((NO_EPOCH, note));
     let below = number::<i64>(note, OFFSET).filter(|(offset, _)| next == 0 && *offset < 0);
@@ -52,7 +54,7 @@ pub(super) fn told(next: u64, note: &str) -> Committed<'_> {
     Committed { offset, epoch, metadata }
 }
 
-/// The number that a note begins with between two marks, and the rest.
+/// Parses a leading number between two delimiters. Returns it and the rest of the note.
 fn number<T: FromStr>(note: &str, mark: char) -> Option<(T, &str)> {
     let (number, rest) = note.strip_prefix(mark)?.split_once(mark)?;
     Some((number.parse().ok()?, rest))

@@ -1,4 +1,4 @@
-//! Forgets groups and what they have committed: DeleteGroups, OffsetDelete.
+//! Handles DeleteGroups and OffsetDelete.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ use crate::session::Session;
 use crate::topic::find;
 use crate::{Caller, StreamView, refusals};
 
-/// Answers DeleteGroups.
+/// Handles DeleteGroups.
 pub(crate) async fn delete_groups<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -47,7 +47,7 @@ async fn delete<C: Caller>(session: &Session<C>, id: &str) -> Result<(), Respons
     }
     let of_group = |error| refusals::of_group(&error);
     let (groups, queues) = both(caller, name.name.as_str()).await.map_err(of_group)?;
-    // As it is listed: who deletes a consumer group does not mean another stream's queue of that name.
+    // As in ListGroups, a consumer group takes precedence over another stream's queue of the same name.
     if groups.is_empty() && has_members(session, &name) {
         return Err(ResponseError::NonEmptyGroup);
     }
@@ -55,7 +55,8 @@ async fn delete<C: Caller>(session: &Session<C>, id: &str) -> Result<(), Respons
     if listed.is_empty() {
         return Err(ResponseError::GroupIdNotFound);
     }
-    // A protected group must not lose its positions on some of its topics. The bus checks the first one before anything is deleted.
+    // A protected group must not be partly deleted. The backend checks the first stream itself, before anything is
+    // deleted.
     for group in listed.iter().skip(1) {
         let found = either(caller, stream_of(group), &name.name).await.map_err(of_group)?;
         if found.is_some_and(|found| found.deletion_protection) {
@@ -68,7 +69,7 @@ async fn delete<C: Caller>(session: &Session<C>, id: &str) -> Result<(), Respons
     Ok(())
 }
 
-/// Answers OffsetDelete.
+/// Handles OffsetDelete.
 pub(crate) async fn offset_delete<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -92,7 +93,7 @@ pub(crate) async fn offset_delete<C: Caller>(
     response.with_topics(topics)
 }
 
-/// A group that the bus knows.
+/// Resolves a group id, and checks that the group exists on some stream.
 async fn known<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, ResponseError> {
     let name = GroupName::of(session.caller(), id)?;
     session.groups().load(session.caller(), &name).await?;
@@ -101,7 +102,7 @@ async fn known<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, R
     if is_none { Err(ResponseError::GroupIdNotFound) } else { Ok(name) }
 }
 
-/// Forgets what is committed of some partitions of a topic.
+/// Deletes the committed offsets of some partitions of a topic.
 async fn forget<C: Caller>(
     session: &Session<C>,
     name: &GroupName,
@@ -136,8 +137,8 @@ async fn forget_lanes<C: Caller>(
     let others = known.into_iter().filter(|(lane, _)| !gone.contains(lane));
     let lanes: BTreeMap<Lane, (Offset, String)> =
         others.map(|(lane, known)| (lane, (Offset(known.next), known.note))).collect();
-    // The bus forgets all positions of a group that begins elsewhere. So it begins where the others are, and they are committed again.
-    // As in Kafka, the group is still there if there are none.
+    // A reset clears all of a group's commits, so reset it to the remaining positions and commit them again. As in
+    // Kafka, the group still exists if none remain.
     let mut cursor = Cursor::start(stream.id);
     lanes.iter().for_each(|(lane, (next, _))| cursor.set(lane.origin, lane.partition, *next));
     let from = v1::group_start::From::Cursor(cursor.to_bytes().into());

@@ -1,4 +1,5 @@
-//! What a client may do as a group. The bus grants that on streams and on their groups; Kafka's groups are of no stream.
+//! Authorization for Kafka groups. Native permissions apply to a group on one stream, whereas a Kafka group belongs to
+//! no stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +17,10 @@ use crate::session::Session;
 use crate::topic::names;
 use crate::{Caller, refusals};
 
-/// Permissions of the bus.
+/// Native permission names.
 pub(super) const CONSUME: &str = "consume";
 pub(super) const VIEW: &str = "view";
-/// The most streams that are tried.
+/// Maximum number of streams tried in one permission check.
 const STREAMS: usize = 100;
 /// The stream that an audit record names when the client has named none and sees none.
 const NO_STREAM: &str = "__consumer_offsets";
@@ -35,8 +36,8 @@ fn resource(group: &GroupName, stream: &str) -> String {
     format!("{}/{stream}@{}", group.tenant, group.name)
 }
 
-/// Records a denial in the audit log. CheckAccess is only a question, so this makes the call that the client was denied. Neither call
-/// changes anything if the permission has been granted meanwhile.
+/// Records a denial in the audit log. CheckAccess is not audited, so this makes the call that the client was denied.
+/// Neither call changes anything if the permission has been granted meanwhile.
 async fn audit_denial<C: Caller>(caller: &C, permission: &str, group: &GroupName, stream: &str) {
     if permission == VIEW {
         let _ = get(caller, stream, &group.name).await;
@@ -52,7 +53,7 @@ async fn audit_denial<C: Caller>(caller: &C, permission: &str, group: &GroupName
     let _ = caller.call(leave).await;
 }
 
-/// The streams on which a permission is checked: for a group that reads none, all that the client sees.
+/// Returns the streams to check a permission on: `streams`, or all visible streams if that is empty.
 fn candidates<C: Caller>(caller: &C, streams: Vec<String>) -> Vec<String> {
     if !streams.is_empty() {
         return streams;
@@ -60,7 +61,7 @@ fn candidates<C: Caller>(caller: &C, streams: Vec<String>) -> Vec<String> {
     caller.streams().iter().map(|stream| stream.name.to_string()).collect()
 }
 
-/// Whether a client has a permission for the group on one of some streams, which need not exist.
+/// Whether the client has a permission for the group on any of the streams, which need not exist.
 async fn has_permission<C: Caller>(
     caller: &C,
     permission: &str,
@@ -77,14 +78,14 @@ async fn has_permission<C: Caller>(
         match may(caller, permission, resource).await {
             Ok(true) => return Ok(true),
             Err(error) if error.reason.is_passing() => denied = Err(refusals::of_group(&error)),
-            // Or no stream can have this name.
+            // A permanent error, such as an invalid stream name, counts as a denial.
             Ok(false) | Err(_) => {}
         }
     }
     denied
 }
 
-/// Refuses a client that lacks a permission for the group on all of these streams, and records the refusal.
+/// Fails, and audits the denial, unless the client has the permission for the group on one of the streams.
 async fn check<C: Caller>(
     caller: &C,
     permission: &str,
@@ -99,10 +100,10 @@ async fn check<C: Caller>(
     Err(ResponseError::GroupAuthorizationFailed)
 }
 
-/// The groups with members under an id on which the client has a permission. The others belong to other teams.
+/// Returns the active groups with this id on which the client has a permission. The others belong to other teams.
 ///
 /// # Errors
-/// The bus does not answer now.
+/// The backend is temporarily unavailable.
 pub(super) async fn permitted<C: Caller>(
     session: &Session<C>,
     permission: &str,
@@ -119,10 +120,10 @@ pub(super) async fn permitted<C: Caller>(
     Ok(permitted)
 }
 
-/// Lets a client see who is in a group that reads these streams.
+/// Checks that the client may view the members of a group that reads these streams.
 ///
 /// # Errors
-/// GROUP_AUTHORIZATION_FAILED, or that the bus does not answer now.
+/// GROUP_AUTHORIZATION_FAILED, or the backend is temporarily unavailable.
 pub(super) async fn check_view<C: Caller>(
     caller: &C,
     group: &GroupName,
@@ -131,7 +132,7 @@ pub(super) async fn check_view<C: Caller>(
     check(caller, VIEW, group, streams.iter().map(ToString::to_string).collect()).await
 }
 
-/// The same for acting on behalf of its members.
+/// Checks that the client may consume as a group that reads these streams.
 ///
 /// # Errors
 /// See [`check_view`].
@@ -143,10 +144,10 @@ pub(super) async fn check_consume<C: Caller>(
     check(caller, CONSUME, group, streams.iter().map(ToString::to_string).collect()).await
 }
 
-/// A member's part for the bus: of what it wants to read what there is, and what it may read as this group.
+/// Builds a member's context from the requested topics that exist and that it may read as this group.
 ///
 /// # Errors
-/// It may do nothing as this group, or the bus does not answer now.
+/// The client may not consume as this group at all, or the backend is temporarily unavailable.
 pub(super) async fn guest<C: Caller>(
     session: &Session<C>,
     group: &GroupName,
@@ -154,7 +155,7 @@ pub(super) async fn guest<C: Caller>(
     topics: &[&str],
 ) -> Result<Guest<C>, ResponseError> {
     let caller = session.caller();
-    // Whoever has a member's id was let in before.
+    // An existing member's streams were authorized earlier, and are not checked again.
     let before = session.groups().find(group, caller, member).and_then(|group| group.read_by(member));
     let is_known = |stream: &StreamId| before.as_ref().is_some_and(|before| before.contains_key(stream));
     let wanted = topics.iter().filter_map(|topic| names::meant(topic, |stream| caller.known(stream)));
@@ -174,7 +175,7 @@ pub(super) async fn guest<C: Caller>(
         }
     }
     if streams.is_empty() && before.is_none() {
-        // A name that no stream can have is of a topic that is not there. To refuse the group for it would end its client.
+        // Treat an invalid stream name as a missing topic. A group authorization error would stop the client.
         let possible = topics.iter().filter_map(|topic| StreamName::new(*topic).ok());
         check(caller, CONSUME, group, possible.map(|name| name.to_string()).collect()).await?;
     }

@@ -1,4 +1,4 @@
-//! Groups as clients use them, on a bus in memory that has one group.
+//! Tests of the consumer group handlers against an in-memory backend with one group.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -32,7 +32,7 @@ use crate::fake::{ELSEWHERE, FakeBus, FakeCaller, HERE, batch};
 use crate::session::Session;
 use crate::topic::find::by_id;
 
-/// The bus's group `billing` of stream `orders`.
+/// State of the native group `billing` on the stream `orders`.
 #[derive(Default)]
 struct Kept {
     member: String,
@@ -46,7 +46,7 @@ struct Rig {
 }
 
 impl Rig {
-    /// Clients may do everything as `billing` with streams whose names begin with `orders`, and nothing else.
+    /// Clients have all permissions for the group `billing` on streams whose names start with `orders`, and no others.
     fn new() -> Self {
         let (bus, kept) = (FakeBus::default(), Arc::<Mutex<Kept>>::default());
         bus.stream("orders", 2);
@@ -125,7 +125,7 @@ impl Rig {
         join_group(&self.session, 9, request).await
     }
 
-    /// A member that works alone: its id and its generation.
+    /// Joins and syncs as the only member. Returns the member id and generation.
     async fn member(&self) -> (String, i32) {
         let named = self.join("billing", "").await;
         assert_eq!(named.error_code, ResponseError::MemberIdRequired.code());
@@ -144,7 +144,7 @@ impl Rig {
         (joined.member_id.to_string(), joined.generation_id)
     }
 
-    /// The errors of partitions 0 and 9.
+    /// Commits `next` to partitions 0 and 9, and returns their error codes.
     async fn commit(&self, member: &str, generation: i32, next: i64) -> Vec<i16> {
         let partition = |partition| {
             OffsetCommitRequestPartition::default()
@@ -164,7 +164,7 @@ impl Rig {
         answer.topics[0].partitions.iter().map(|partition| partition.error_code).collect()
     }
 
-    /// Where each partition goes on, of these topics or of all.
+    /// Returns the committed offsets of these topics, or of all topics.
     async fn fetch(&self, topics: Option<&[&str]>) -> Vec<(String, i32, i64, String)> {
         let topics = topics.map(|topics| {
             let wanted = |topic: &&str| {
@@ -432,7 +432,7 @@ async fn a_transaction_keeps_the_epoch_with_its_position() {
 
     let rig = Rig::new();
     rig.bus.on_transaction(|asked: v1::TransactionRequest| {
-        let Some(v1::transaction_request::Ask::Add(add)) = asked.ask else { panic!("nothing is added") };
+        let Some(v1::transaction_request::Ask::Add(add)) = asked.ask else { panic!("expected an Add request") };
         let position = &add.positions[0].lanes[0];
         assert_eq!(notes::told(position.next, &position.note).epoch, 1);
         Ok(v1::TransactionResponse::default())

@@ -1,4 +1,5 @@
-//! TxnOffsetCommit: positions that count once their transaction is committed. Whether the member still has the partitions is looked at now.
+//! Handles TxnOffsetCommit. The offsets take effect when the transaction commits, but the member's ownership of the
+//! partitions is checked immediately.
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::offset_commit_request::{
@@ -21,7 +22,7 @@ use crate::session::Session;
 use crate::transactions::Producer;
 use crate::{Caller, refusals};
 
-/// Answers TxnOffsetCommit.
+/// Handles TxnOffsetCommit.
 pub(crate) async fn txn_offset_commit<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -36,10 +37,10 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
         .with_group_instance_id(request.group_instance_id.clone())
         .with_topics(request.topics.iter().map(as_in_a_commit).collect());
     let asked = Asked::of(session.caller(), &commit).await;
-    // Producers before version 3, and those that are given only the group's name, do not say which member they commit for.
+    // Producers before version 3, and those that are given only the group id, do not identify a member.
     let names_member = request.generation_id >= 0 || !request.member_id.is_empty();
     let admitted = match asked.admit(session, names_member).await {
-        // Its generation is right. Whoever gets its partitions next waits until the transaction has ended.
+        // The generation is valid, and the next owner of the partitions waits until the transaction has ended.
         Err(ResponseError::RebalanceInProgress) => asked.admit(session, false).await,
         admitted => admitted,
     };
@@ -56,7 +57,7 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
             add.await
         }
         Ok(_) => Ok(()),
-        // This is what producers know it by.
+        // Producers expect ILLEGAL_GENERATION for a stale epoch.
         Err(ResponseError::StaleMemberEpoch) => Err(ResponseError::IllegalGeneration),
         Err(error) => Err(error),
     };
@@ -70,7 +71,8 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
     TxnOffsetCommitResponse::default().with_topics(topics.collect())
 }
 
-/// Positions that the bus would not keep are refused now, while the transaction can still be aborted: its events must not stand without them.
+/// Rejects offsets that the backend would not store, while the transaction can still be aborted. Its events must not be
+/// committed without them.
 async fn check_works_here<C: Caller>(
     caller: &C,
     group: Option<&Group<C>>,

@@ -1,4 +1,4 @@
-//! One connection, from its first byte to its last. Answers leave in the order of their requests, while several of these are worked on.
+//! Serves one client connection. Requests are processed concurrently, and responses are sent in request order.
 
 use std::io;
 use std::sync::Arc;
@@ -21,18 +21,21 @@ use super::trouble::Trouble;
 use crate::bus::{Bus, Caller, Peer};
 use crate::dispatch::{Unanswered, answer};
 
-/// Requests of a connection that are worked on, or whose answers are on their way.
+/// Maximum number of requests per connection that are being processed or whose responses are unsent.
 const AT_ONCE: usize = 16;
-/// A client that takes no byte of its answers for so long is cut off: these hold memory.
+/// A client that reads no response bytes for this long is disconnected, because unsent responses hold memory.
 const TAKE_WITHIN: Duration = Duration::from_secs(30);
-/// How long requests go on that were under way when their connection ended: some clients send events and hang up at once.
+/// How long in-flight requests may continue after their connection ends. Some clients produce and disconnect
+/// immediately.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
-/// How long a client that speaks something else waits until it is told. Those of HTTP/2 show why only for calls that they have sent by then.
+/// Delay before replying to a client that uses another protocol. HTTP/2 clients show the error only for calls that they
+/// have already sent.
 const ANSWER_STRANGERS_AFTER: Duration = Duration::from_millis(100);
-/// How long a client waits until it hears that it is not let in. So it tries no faster.
+/// Delay before reporting failed authentication, which limits the rate of attempts.
 const REFUSE_AFTER: Duration = Duration::from_millis(100);
 
-/// Serves a connection until its client closes it. Told to close, it takes no more requests, and ends once those that it has are answered.
+/// Serves a connection until the client closes it. After `shutdown`, it reads no more requests and finishes those in
+/// flight.
 pub(super) async fn serve<B: Bus>(
     io: impl AsyncRead + AsyncWrite + Send,
     peer: Peer,
@@ -64,7 +67,8 @@ async fn converse<B: Bus, R: AsyncRead + Unpin + Send>(
     door: &Door<B>,
     close: &CancellationToken,
 ) -> Result<(), Trouble> {
-    // As a stream they keep what they have begun, as their place in the queue for room, while other things happen in the loop.
+    // A stream makes reading cancel-safe: it keeps its progress, such as its position in the semaphore's queue, while
+    // other branches run.
     let frames = futures::stream::unfold(frames, |frames| async move {
         let next = frames.next().await.transpose()?;
         Some((next, frames))
@@ -83,7 +87,7 @@ async fn converse<B: Bus, R: AsyncRead + Unpin + Send>(
                 Ok(Some(answer)) => outbox.push(answer),
                 Ok(None) => {}
                 Err(why) => {
-                    // Answers to those behind it would be taken for its own.
+                    // The client would mistake later responses for the missing one.
                     working.clear();
                     break Err(why.into());
                 }
@@ -102,7 +106,7 @@ async fn converse<B: Bus, R: AsyncRead + Unpin + Send>(
                     }
                     Err(why) => break Err(why),
                 },
-                // It asks nothing because it waits.
+                // The client is not idle: it is waiting for a response.
                 Some(Err(Trouble::Silent(_))) if !working.is_empty() => {}
                 Some(Err(why)) => break Err(why),
                 None => break Ok(()),
@@ -118,7 +122,7 @@ async fn converse<B: Bus, R: AsyncRead + Unpin + Send>(
         }
         send(&mut outbox, writer).await
     };
-    // Whether this client has got its last answers changes nothing about why it ended.
+    // A failure to send the last responses does not change why the connection ended.
     let _ = timeout(FINISH_WITHIN, finish).await;
     ended
 }
@@ -137,7 +141,7 @@ async fn work<C: Caller>(step: Step<C>) -> Result<Option<Answer>, Unanswered> {
     }
 }
 
-/// Sends all that there is. Where it is given up half way, the next call goes on from there.
+/// Writes and flushes all queued responses. Cancel-safe: the next call continues where this one stopped.
 async fn send(outbox: &mut Outbox, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     while outbox.has_remaining() {
         match timeout(TAKE_WITHIN, writer.write_buf(outbox)).await {

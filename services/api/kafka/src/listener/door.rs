@@ -1,4 +1,4 @@
-//! Whom a connection's client is taken for, and what all connections share.
+//! A connection's authentication state, and the state that all connections of a listener share.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,19 +16,18 @@ use crate::coordinator::Groups;
 use crate::gap_notices::GapNotices;
 use crate::session::Session;
 
-/// What the connections of a listener share.
+/// State shared by all connections of a listener.
 pub(super) struct Listener<B: Bus> {
     pub bus: B,
     pub settings: Settings,
     pub groups: Arc<Groups<B::Caller>>,
     pub gap_notices: GapNotices,
-    /// What is left of `request_bytes`.
+    /// One permit per byte of request memory that is still available.
     pub room: Arc<Semaphore>,
     pub log: Log,
 }
 
 impl<B: Bus> Listener<B> {
-    /// One without connections.
     pub fn new(bus: B, settings: Settings) -> Self {
         let room = Arc::new(Semaphore::new(settings.request_bytes.min(Semaphore::MAX_PERMITS)));
         Self {
@@ -42,43 +41,42 @@ impl<B: Bus> Listener<B> {
     }
 }
 
-/// A connection's way into the bus.
+/// Authenticates a connection's client and holds its session.
 pub(super) struct Door<B: Bus> {
     listener: Arc<Listener<B>>,
     peer: Peer,
-    /// None: the client was not let in yet.
+    /// `None` until the client has authenticated.
     session: Mutex<Option<Session<B::Caller>>>,
 }
 
 impl<B: Bus> Door<B> {
-    /// Before the client has said a word.
+    /// Creates the state of an unauthenticated connection.
     pub fn new(listener: Arc<Listener<B>>, peer: Peer) -> Self {
         Self { listener, peer, session: Mutex::default() }
     }
 
-    /// What it shares with others.
     pub fn listener(&self) -> &Listener<B> {
         &self.listener
     }
 
-    /// Where the client is.
+    /// Returns the client's address.
     pub fn address(&self) -> SocketAddr {
         self.peer.address
     }
 
-    /// Lets the client in by its key, also if it was in under another one.
+    /// Authenticates the client with an API key, replacing any earlier identity.
     ///
     /// # Errors
-    /// What is wrong with the key.
+    /// The key is rejected.
     pub fn let_in(&self, key: String) -> Result<(), ApiError> {
         self.enter(self.listener.bus.sign_in(&self.peer, Shown::Key(key))?);
         Ok(())
     }
 
-    /// The same by a proof of SCRAM. Gives what the client is answered.
+    /// Authenticates the client with a SCRAM proof, and returns the server signature.
     ///
     /// # Errors
-    /// What is wrong with the proof.
+    /// The proof is rejected.
     pub fn let_in_by(&self, proof: &Proof) -> Result<Signature, ApiError> {
         let (caller, signature) = self.listener.bus.sign_in_by(&self.peer, proof)?;
         self.enter(caller);
@@ -93,10 +91,12 @@ impl<B: Bus> Door<B> {
         });
     }
 
-    /// The place of a request. A client that has not shown a key is let in now, if its certificate does or none is needed.
+    /// Returns the session for a request. A client that has sent no key is authenticated now, if its certificate
+    /// suffices or no credentials are required.
     ///
     /// # Errors
-    /// It has to show a key first, or what it has shown counts no more. Then it comes again, and is told why as it signs in.
+    /// A key is required, or the credentials are no longer valid. The client then reconnects, and gets the reason when
+    /// it authenticates.
     pub fn session(&self, client_id: Option<StrBytes>) -> Result<Session<B::Caller>, ApiError> {
         let mut session = self.session.lock();
         if let Some(known) = &*session {
@@ -109,7 +109,7 @@ impl<B: Bus> Door<B> {
         Ok(next)
     }
 
-    /// The client, if it is in or needs no key to be let in.
+    /// Returns the caller if the client is authenticated or needs no key.
     pub fn caller(&self) -> Option<B::Caller> {
         let known = self.session.lock().as_ref().map(|session| session.caller().clone());
         known.or_else(|| Some(self.session(None).ok()?.caller().clone()))

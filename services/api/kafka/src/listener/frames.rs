@@ -1,4 +1,5 @@
-//! Cuts what a client sends into requests. A request's length is judged before its bytes are let in, and these count until it is answered.
+//! Splits a client's byte stream into request frames. A frame's length is checked before its body is read, and its
+//! bytes count against the memory limit until it has been handled.
 
 use std::time::Duration;
 
@@ -13,30 +14,30 @@ use super::strangers::Stranger;
 use super::trouble::Trouble;
 use crate::bus::{Bus, Caller as _, Flow};
 
-/// What events may come in at once: as much as Kafka takes unless it is set.
+/// Kafka's default request size limit.
 const MOST: usize = 100 * 1024 * 1024;
-/// Any other request. Lists of names grow when they are read.
+/// Lower than for Produce, because lists of names expand when decoded.
 const MOST_WITHOUT_EVENTS: usize = 4 * 1024 * 1024;
-/// What somebody may send who was not let in yet.
+/// Request size limit before the client has authenticated.
 const MOST_OF_ANYBODY: usize = 64 * 1024;
-/// A new connection that sends nothing for so long is closed: its place is needed.
+/// A new connection that sends nothing for this long is closed, to free its slot.
 const SPEAK_WITHIN: Duration = Duration::from_secs(10);
-/// A request that has begun comes whole within this,
+/// Base time for a started request to arrive in full.
 const WHOLE_WITHIN: Duration = Duration::from_secs(10);
-/// and this for each MiB.
+/// Added to `READ_TIMEOUT` for each MiB of the request.
 const MORE_FOR_A_MIB: Duration = Duration::from_secs(1);
-/// How long a connection that the node closes goes on being read. A client that still sends would be reset otherwise, and lose the last
-/// answer with it.
+/// How long to keep reading after the node closes a connection. Otherwise a client that is still sending would get a
+/// reset and lose the last response.
 const LINGER: Duration = Duration::from_secs(1);
-/// Most requests are shorter.
+/// Large enough for most requests.
 const READ_AT_ONCE: usize = 8 * 1024;
-/// Before each request: its length, in four bytes.
+/// Size of the length prefix of each request.
 const PREFIX: usize = 4;
-/// A request begins with its key.
+/// Size of the Kafka API key, the first field of a request.
 const KEY: usize = 2;
 
-/// Which way the events of a request go; none: it waits for no quota before it is read. ShareFetch does so later, as it also says what
-/// became of events.
+/// Returns the quota that a request waits for before it is read, if any. ShareFetch is throttled later, because it also
+/// carries acknowledgements.
 fn flow_of(key: i16) -> Option<Flow> {
     match ApiKey::try_from(key) {
         Ok(ApiKey::Produce) => Some(Flow::In),
@@ -45,36 +46,35 @@ fn flow_of(key: i16) -> Option<Flow> {
     }
 }
 
-/// A request as it came, without its length.
+/// A raw request without its length prefix.
 pub(super) struct Frame {
     pub bytes: Bytes,
-    /// Its part of what requests may take of this node. None: there is no limit any more.
+    /// The request's share of the node's request memory. `None` if the semaphore is closed.
     pub room: Option<OwnedSemaphorePermit>,
 }
 
-/// See the module.
+/// Reads request frames from a connection.
 pub(super) struct Frames<'a, B: Bus, R> {
     door: &'a Door<B>,
     reader: R,
-    /// What came and was not given out.
+    /// Bytes received but not yet returned as a frame.
     came: BytesMut,
     has_spoken: bool,
 }
 
 impl<'a, B: Bus, R: AsyncRead + Unpin> Frames<'a, B, R> {
-    /// Of a new connection.
     pub fn new(reader: R, door: &'a Door<B>) -> Self {
         Self { door, reader, came: BytesMut::new(), has_spoken: false }
     }
 
-    /// The next one; none: the client has closed the connection.
+    /// Returns the next frame, or `None` if the client has closed the connection.
     ///
     /// # Errors
-    /// After [`Trouble::Silent`] it may be asked again, and after nothing else.
+    /// The reader can be used again after an idle timeout, but not after any other error.
     pub async fn next(&mut self) -> Result<Option<Frame>, Trouble> {
         let listener = self.door.listener();
         if self.came.is_empty() {
-            // What was there for a large request is not kept for small ones.
+            // Release the buffer, which may have grown for a large request.
             self.came = BytesMut::new();
             let patience = if self.has_spoken { listener.settings.idle } else { SPEAK_WITHIN };
             if !timeout(patience, self.fill(1)).await.map_err(|_| Trouble::Silent(patience))?? {
@@ -101,22 +101,22 @@ impl<'a, B: Bus, R: AsyncRead + Unpin> Frames<'a, B, R> {
             }
             self.door.session(None)?;
         }
-        // A client over its quota is muted, as by Kafka, and before it holds any room.
+        // As in Kafka, mute a client that is over its quota. Do so before it reserves any memory.
         if let Some(flow) = flow
             && let Some(caller) = self.door.caller()
         {
-            // A client that has hung up is not noticed while it is muted, so its connection ends as an idle one does.
+            // A disconnect is not noticed while the client is muted, so apply the idle timeout.
             let idle = listener.settings.idle;
             timeout(idle, caller.until_turn(flow)).await.map_err(|_| Trouble::Silent(idle))?;
         }
-        // It is below the limits above, and nobody closes the semaphore.
+        // `bytes` is within the limits checked above, and the semaphore is never closed.
         let room = listener.room.clone().acquire_many_owned(bytes as u32).await.ok();
         self.fill_within(PREFIX + bytes, WHOLE_WITHIN + MORE_FOR_A_MIB * (bytes >> 20) as u32).await?;
         self.came.advance(PREFIX);
         Ok(Some(Frame { bytes: self.came.split_to(bytes).freeze(), room }))
     }
 
-    /// Reads until so many bytes are there. False: the client has closed the connection before.
+    /// Reads until `bytes` are buffered. Returns `false` if the client closes the connection first.
     async fn fill(&mut self, bytes: usize) -> Result<bool, Trouble> {
         while self.came.len() < bytes {
             self.came.reserve(READ_AT_ONCE.max(bytes - self.came.len()));
@@ -136,7 +136,7 @@ impl<'a, B: Bus, R: AsyncRead + Unpin> Frames<'a, B, R> {
         }
     }
 
-    /// Reads what still comes, until the client has closed its side as well.
+    /// Discards input until the client closes its side or `LINGER_TIMEOUT` elapses.
     pub async fn linger(&mut self) {
         let reading = async {
             self.came.reserve(READ_AT_ONCE);

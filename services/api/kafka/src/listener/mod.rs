@@ -1,5 +1,5 @@
-//! Serves connections of Kafka's clients, whatever carries them. Flows in: connections, after TLS. Flows out: requests for the handlers, and
-//! what these answer. Must never hold more of what clients send than it was given room for.
+//! Serves Kafka client connections over any transport, after TLS, and passes their requests to the handlers. Buffered
+//! requests never exceed the configured memory limit.
 
 mod connection;
 mod door;
@@ -25,22 +25,22 @@ use tokio_util::sync::CancellationToken;
 use self::door::Listener;
 use crate::bus::{Bus, Peer};
 
-/// What a node sets.
+/// Configuration of the Kafka listener.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// Requests that have come and are not answered yet, over all connections, in bytes: 1 MiB at the least. What comes beyond waits at its
-    /// client. No single request is larger.
+    /// Maximum total size of unanswered requests across all connections, and so also of a single request. At least 1
+    /// MiB. Further requests are not read until memory is free.
     pub request_bytes: usize,
-    /// A connection on which nothing is asked for so long is closed.
+    /// A connection that sends no request for this long is closed.
     pub idle: Duration,
-    /// Where clients of gRPC and HTTP are told to go that come here.
+    /// The port suggested to gRPC and HTTP clients that connect here by mistake.
     pub client_port: u16,
 }
 
-/// Serves connections until it is told to close; then until what is under way is answered.
+/// Serves connections until `shutdown` is cancelled, then waits for in-flight requests.
 ///
-/// Each connection comes as a future, as that of its TLS handshake: these run beside each other. None: there is nobody to serve. What
-/// carries a connection is dropped with it.
+/// Each incoming item is a future, such as a TLS handshake, and these run concurrently. One that yields `None` is
+/// skipped. A transport is dropped when its connection ends.
 pub async fn serve<B, S, G>(
     incoming: impl Stream<Item = G> + Send,
     bus: B,
@@ -54,7 +54,7 @@ pub async fn serve<B, S, G>(
     let listener = Arc::new(Listener::new(bus, settings));
     let mut connections = JoinSet::new();
     {
-        // Dropped before open requests are waited for, so that new clients are refused at once.
+        // Drop `incoming` before waiting for in-flight requests, so that new connections are refused immediately.
         tokio::pin!(incoming);
         loop {
             tokio::select! {

@@ -1,4 +1,4 @@
-//! Answers on their way to the client, in their order. What they need besides their bytes is kept until the last of these is sent.
+//! Queues responses for a client, in order. A response's memory permits are held until its last byte is written.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -6,39 +6,37 @@ use std::io::IoSlice;
 
 use bytes::{Buf, BytesMut};
 
-/// An answer, as it goes over the wire.
+/// An encoded response.
 pub(super) struct Answer {
     pub bytes: BytesMut,
-    /// See [`Session::hold`](crate::session::Session::hold).
+    /// Memory permits that the handler attached to the response, released on drop.
     pub _held: Vec<Box<dyn Any + Send + Sync>>,
 }
 
-/// See the module. As a [`Buf`] it is what is to be sent.
+/// Queue of unsent responses. Its [`Buf`] implementation yields the bytes to write.
 #[derive(Default)]
 pub(super) struct Outbox {
     answers: VecDeque<Answer>,
-    /// The connection may hold back some of what it was given, until it is told not to.
+    /// Set while the writer may have buffered data.
     is_held_back: bool,
 }
 
 impl Outbox {
-    /// Sends an answer after those before it.
     pub fn push(&mut self, answer: Answer) {
         self.is_held_back = true;
         self.answers.push_back(answer);
     }
 
-    /// How many are not sent yet.
+    /// Returns the number of responses not yet fully written.
     pub fn len(&self) -> usize {
         self.answers.len()
     }
 
-    /// Whether the client has got all.
+    /// Whether all responses have been written and flushed.
     pub fn is_done(&self) -> bool {
         self.answers.is_empty() && !self.is_held_back
     }
 
-    /// The connection holds nothing back any more.
     pub fn flushed(&mut self) {
         self.is_held_back = false;
     }

@@ -1,14 +1,14 @@
-//! How a client shows its API key: as the password of PLAIN or SCRAM, or as the token of OAUTHBEARER. Flows in: the mechanism that it chose, and
-//! what it sends then. Flows out: the key, or a proof of it. Must never judge it, nor keep it.
+//! Extracts a client's API key, or a proof of it, from SASL tokens. The key is the PLAIN or SCRAM password, or the
+//! OAUTHBEARER token. This module neither verifies nor stores it.
 
 use meridian_access::{Proof, Salt, ScramHash};
 
 use super::scram::Challenge;
 
-/// What clients may choose.
+/// Supported SASL mechanisms.
 pub(super) const MECHANISMS: [&str; 4] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"];
 
-/// What a client's next token is.
+/// The kind of token that the client must send next.
 #[derive(Debug)]
 enum Awaited {
     Password,
@@ -17,26 +17,26 @@ enum Awaited {
     ScramProof(Challenge),
 }
 
-/// What a token comes to.
+/// Result of processing a SASL token.
 pub(super) enum Heard {
-    /// The client has shown its key.
+    /// The client sent its API key.
     Key(String),
-    /// It is told this, and sends another token.
+    /// A challenge to send to the client, which replies with another token.
     Challenge(String),
-    /// It says that it has a key.
+    /// The client sent a SCRAM proof of its key.
     Proof(Proof),
 }
 
-/// What a client has said of how it will show its key.
+/// State of a connection's SASL exchange.
 #[derive(Debug, Default)]
 pub(super) struct Handshake {
     awaited: Option<Awaited>,
-    /// In the handshake's version 0 tokens follow without a header.
+    /// After a version 0 handshake, tokens are sent without a request header.
     is_token_bare: bool,
 }
 
 impl Handshake {
-    /// The client chooses. False: there is no such mechanism.
+    /// Starts an exchange. Returns `false` if the mechanism is not supported.
     pub fn choose(&mut self, mechanism: &str, version: i16) -> bool {
         self.is_token_bare = version == 0;
         self.awaited = match mechanism {
@@ -49,15 +49,15 @@ impl Handshake {
         self.awaited.is_some()
     }
 
-    /// Whether the next frame is a token, and no request.
+    /// Whether the next frame is a raw token instead of a request.
     pub fn awaits_bare_token(&self) -> bool {
         self.awaited.is_some() && self.is_token_bare
     }
 
-    /// Takes a token. Unless it is answered with a challenge, the handshake is over.
+    /// Processes a token. The exchange ends unless the result is a challenge.
     ///
     /// # Errors
-    /// What is wrong with it, for the client.
+    /// A message for the client if the token is unexpected or malformed.
     pub fn hear(&mut self, token: &[u8]) -> Result<Heard, &'static str> {
         let awaited =
             self.awaited.take().ok_or("send a SaslHandshake request first to choose a mechanism")?;
@@ -106,7 +106,7 @@ mod tests {
     fn shown(mechanism: &str, token: &str) -> Result<String, &'static str> {
         let mut handshake = Handshake::default();
         assert!(handshake.choose(mechanism, 1) && !handshake.awaits_bare_token());
-        let Heard::Key(key) = handshake.hear(token.as_bytes())? else { panic!("one token is enough") };
+        let Heard::Key(key) = handshake.hear(token.as_bytes())? else { panic!("expected a key after one token") };
         Ok(key)
     }
 

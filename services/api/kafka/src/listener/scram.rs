@@ -1,31 +1,32 @@
-//! The messages of SCRAM (RFC 5802), without channel binding. Flows in: the client's two. Flows out: the node's two, and the client's proof. Must
-//! never judge that, nor answer the first one by whether its user is there.
+//! Parses and builds SCRAM messages (RFC 5802), without channel binding. The client's proof is verified elsewhere. The
+//! first response never reveals whether the user exists.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use meridian_access::{PrincipalName, Proof, SCRAM_ITERATIONS, Salt, ScramHash, Signature};
 
-/// How a client begins that binds no channel and acts for nobody else.
+/// GS2 header of a client that uses neither channel binding nor an authorization id.
 const PLAIN_HEADER: &str = "n,,";
 
-/// What a client has said first, and what it was answered.
+/// State of a SCRAM exchange after the server's first message.
 #[derive(Debug)]
 pub(super) struct Challenge {
     hash: ScramHash,
     principal: PrincipalName,
     header: String,
-    /// The client's message without its header.
+    /// The client's first message, without its GS2 header.
     first: String,
-    /// The client's and the node's.
+    /// The client nonce followed by the server nonce.
     nonce: String,
     answer: String,
 }
 
 impl Challenge {
-    /// Answers a client's first message, `n,,n=USER,r=NONCE`. `nonce` is random, and has no comma.
+    /// Builds the challenge for a client's first message, `n,,n=USER,r=NONCE`. `nonce` must be random and contain no
+    /// comma.
     ///
     /// # Errors
-    /// What is wrong with it, for the client.
+    /// A message for the client if its message is malformed or unsupported.
     pub fn new(
         hash: ScramHash,
         message: &str,
@@ -56,22 +57,23 @@ impl Challenge {
         Ok(Self { hash, principal, header, first: first.to_owned(), nonce, answer })
     }
 
-    /// What the client is told.
+    /// Returns the server's first message.
     pub fn answer(&self) -> &str {
         &self.answer
     }
 
-    /// The proof in the client's last message, `c=HEADER,r=NONCE,p=PROOF`.
+    /// Extracts the proof from the client's final message, `c=HEADER,r=NONCE,p=PROOF`.
     ///
     /// # Errors
-    /// What is wrong with it, for the client.
+    /// A message for the client if its message is malformed or does not match this exchange.
     pub fn proof(self, message: &str) -> Result<Proof, &'static str> {
         const MALFORMED: &str = "invalid final SCRAM message: expected c=HEADER,r=NONCE,p=PROOF";
         let (last, proof) = message.rsplit_once(",p=").ok_or(MALFORMED)?;
         let mut attributes = last.split(',');
         let mut next = |name| attributes.next()?.strip_prefix(name);
         let (header, nonce) = (next("c=").ok_or(MALFORMED)?, next("r=").ok_or(MALFORMED)?);
-        // Some clients repeat the usual header whatever theirs was, and librdkafka before 2.6.1 puts its own nonce in front once more.
+        // Some clients always send the default header here, and librdkafka before 2.6.1 prepends its own nonce a
+        // second time.
         let is_header = [self.header.as_str(), PLAIN_HEADER].iter().any(|one| BASE64.encode(one) == header);
         if !is_header || !nonce.ends_with(&self.nonce) {
             return Err("the final SCRAM message does not match the header and nonce of this connection");
@@ -82,12 +84,12 @@ impl Challenge {
     }
 }
 
-/// What a client is told whose proof counts.
+/// Builds the server's final message, which follows a valid proof.
 pub(super) fn last_word(signature: &Signature) -> String {
     format!("v={}", BASE64.encode(&signature.0))
 }
 
-/// Whom a user's name means. It is not repeated: somebody may have put the key there.
+/// Maps a SCRAM username to a principal. The error does not echo the name, in case it is an API key.
 fn principal(user: &str) -> Result<PrincipalName, &'static str> {
     let named = PrincipalName::new(user).or_else(|_| PrincipalName::new(format!("service:{user}")));
     named.map_err(|_| {

@@ -1,5 +1,7 @@
-//! What is done about a frame. Flows in: a client's bytes. Flows out: a request for a handler, or an answer: who the client is and which versions
-//! there are is answered here, for that comes before anybody is let in.
+//! Decides how to handle each frame from a client.
+//!
+//! ApiVersions and SASL requests are answered here, because they precede authentication. All other requests go to a
+//! handler.
 
 use bytes::{Buf as _, BufMut as _, BytesMut, TryGetError};
 use kafka_protocol::ResponseError;
@@ -21,26 +23,26 @@ use crate::dispatch::Request;
 use crate::session::Session;
 use crate::versions;
 
-/// See the module.
+/// The action to take for a frame.
 pub(super) enum Step<C: Caller> {
-    /// It is answered already.
+    /// Send this response.
     Answer(BytesMut),
-    /// The same, and the client is heard no more.
+    /// Send this response, then stop reading from the client.
     Refuse(BytesMut),
-    /// A handler is to answer it.
+    /// Pass the request to a handler.
     Ask {
-        /// Its place.
         session: Session<C>,
-        /// What is asked.
         request: Request,
-        /// See [`Frame::room`].
+        /// The frame's memory permit.
         room: Option<OwnedSemaphorePermit>,
     },
 }
 
 impl<C: Caller> Step<C> {
-    /// Whether requests that come later need not wait until this one is answered. Clients send events without waiting, and a fetch waits for
-    /// events itself. Anything else may be what the next request builds on, as a commit on the one before it.
+    /// Whether later requests may start before this one is answered.
+    ///
+    /// Clients pipeline Produce requests, and a Fetch waits for events. Any other request may be a prerequisite of the
+    /// next one, as with consecutive commits.
     pub fn lets_others_start(&self) -> bool {
         match self {
             Self::Answer(_) | Self::Refuse(_) => true,
@@ -49,10 +51,10 @@ impl<C: Caller> Step<C> {
     }
 }
 
-/// Decides about the next frame of a connection.
+/// Decides how to handle the next frame of a connection.
 ///
 /// # Errors
-/// There is no way to tell the client what is wrong with it.
+/// If the frame is rejected and no response can carry the error.
 pub(super) fn step<B: Bus>(
     frame: Frame,
     handshake: &mut Handshake,
@@ -62,7 +64,7 @@ pub(super) fn step<B: Bus>(
     if handshake.awaits_bare_token() {
         let token = authenticate(&bytes, handshake, door)?;
         let mut answer = BytesMut::new();
-        // About as long as the client's token, which came in a frame.
+        // The cast is safe: the token is about as long as the client's, which fitted in a frame.
         answer.put_u32(token.len() as u32);
         answer.put_slice(token.as_bytes());
         return Ok(Step::Answer(answer));
@@ -72,7 +74,7 @@ pub(super) fn step<B: Bus>(
         if key != ApiKey::ApiVersions as i16 {
             return Err(Trouble::NotOffered { key, version });
         }
-        // Every client reads version 0 of this answer, and asks again in a version that it finds there (KIP-511).
+        // Every client can read version 0 of this response, and retries with a version listed in it (KIP-511).
         let request = Request { key: ApiKey::ApiVersions, version: 0, correlation_id, body: bytes };
         let refusal = versions::offered().with_error_code(ResponseError::UnsupportedVersion.code());
         return Ok(Step::Answer(request.framed(&refusal)?));
@@ -110,7 +112,8 @@ pub(super) fn step<B: Bus>(
     }
 }
 
-/// Takes a token of SASL, and gives the node's, which may be empty. The client is in after its last one.
+/// Processes a client's SASL token and returns the server's token, which may be empty. The client's last token
+/// completes authentication.
 fn authenticate<B: Bus>(token: &[u8], handshake: &mut Handshake, door: &Door<B>) -> Result<String, ApiError> {
     match handshake.hear(token).map_err(|why| ApiError::new(Reason::Unauthenticated, why))? {
         Heard::Key(key) => door.let_in(key).map(|()| String::new()),
@@ -119,7 +122,7 @@ fn authenticate<B: Bus>(token: &[u8], handshake: &mut Handshake, door: &Door<B>)
     }
 }
 
-/// What every request begins with: its key, its version and the number that its answer repeats.
+/// Reads the API key, version and correlation id at the start of every request.
 fn numbers(mut bytes: &[u8]) -> Result<(i16, i16, i32), TryGetError> {
     Ok((bytes.try_get_i16()?, bytes.try_get_i16()?, bytes.try_get_i32()?))
 }

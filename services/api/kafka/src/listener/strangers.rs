@@ -1,17 +1,17 @@
-//! Clients that speak something else than Kafka's protocol. Flows in: the first bytes that they sent. Flows out: what they are told, in their own
-//! words.
+//! Detects HTTP and gRPC clients that connect to the Kafka port, and builds an error response in their protocol.
 
-/// What a client speaks that is no client of Kafka.
+/// A protocol other than Kafka's that a client may send by mistake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stranger {
-    /// HTTP/1, as browsers and `curl` do.
+    /// HTTP/1, as sent by browsers and `curl`.
     Http,
-    /// HTTP/2, as gRPC does.
+    /// HTTP/2, as sent by gRPC clients.
     Http2,
 }
 
 impl Stranger {
-    /// Who begins a connection so. Where Kafka's clients have a length, each of these has more than any request may have.
+    /// Detects the protocol from a connection's first four bytes. Read as a Kafka length prefix, each pattern exceeds
+    /// the maximum request size.
     pub fn of(first: [u8; 4]) -> Option<Self> {
         match &first {
             b"PRI " => Some(Self::Http2),
@@ -22,7 +22,6 @@ impl Stranger {
         }
     }
 
-    /// What it speaks.
     pub fn protocol(self) -> &'static str {
         match self {
             Self::Http => "HTTP",
@@ -30,7 +29,7 @@ impl Stranger {
         }
     }
 
-    /// Says something that it is likely to show.
+    /// Encodes `text` as an error that the client is likely to display.
     pub fn answer(self, text: &str) -> Vec<u8> {
         match self {
             Self::Http => {

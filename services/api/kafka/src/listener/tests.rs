@@ -1,4 +1,4 @@
-//! The listener as a client sees it, over a connection in memory.
+//! Tests the listener from a client's side, over an in-memory connection.
 
 use std::future::ready;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::fake::{FakeBus, batch};
 const SETTINGS: Settings =
     Settings { request_bytes: 1024 * 1024, idle: Duration::from_secs(5), client_port: 7400 };
 
-/// A client, and the listener that has no other.
+/// A test client with its own listener.
 struct Client {
     io: DuplexStream,
     listener: JoinHandle<()>,
@@ -44,7 +44,7 @@ impl Client {
         Self { io, listener, close }
     }
 
-    /// Sends a request without waiting for its answer.
+    /// Sends a request without waiting for the response.
     async fn send(&mut self, key: ApiKey, version: i16, correlation_id: i32, request: &impl Encodable) {
         let header = RequestHeader::default().with_request_api_key(key as i16);
         let header = header.with_request_api_version(version).with_correlation_id(correlation_id);
@@ -59,7 +59,7 @@ impl Client {
         self.io.write_all(bytes).await.unwrap();
     }
 
-    /// None: the connection was closed.
+    /// Returns `None` if the connection was closed.
     async fn receive_frame(&mut self) -> Option<Bytes> {
         let length = self.io.read_u32().await.ok()? as usize;
         let mut bytes = vec![0; length];
@@ -67,7 +67,7 @@ impl Client {
         Some(bytes.into())
     }
 
-    /// The next answer: what it is the answer to, and what follows that. None: the connection was closed.
+    /// Returns the correlation id and body of the next response, or `None` if the connection was closed.
     async fn receive(&mut self) -> Option<(i32, Bytes)> {
         let bytes = self.receive_frame().await?;
         Some((i32::from_be_bytes(bytes[..4].try_into().unwrap()), bytes.slice(4..)))
@@ -90,7 +90,7 @@ impl Client {
         self.ask(ApiKey::SaslAuthenticate, 1, &request).await
     }
 
-    /// Whether its requests are answered.
+    /// Whether the listener answers a Metadata request from this client.
     async fn is_in(&mut self) -> bool {
         self.send(ApiKey::Metadata, 1, 8, &MetadataRequest::default()).await;
         self.receive().await.is_some()
@@ -130,7 +130,7 @@ async fn a_key_is_shown_as_a_password_or_a_token() {
         assert_eq!(client.choose(mechanism, 1).await.error_code, 0);
         assert_eq!(client.show(token).await.error_code, 0);
         assert!(client.is_in().await, "{mechanism}");
-        // Again, as clients do whose sessions end.
+        // Re-authenticate, as clients do when their sessions expire.
         assert_eq!(client.choose(mechanism, 1).await.error_code, 0);
         assert_eq!(client.show(token).await.error_code, 0);
         assert!(client.is_in().await, "{mechanism}");
@@ -142,10 +142,10 @@ async fn a_key_is_shown_as_a_password_or_a_token() {
     assert!(old.is_in().await);
 }
 
-/// What a client of SCRAM says first,
+/// The SCRAM client-first message.
 const SCRAM_FIRST: &str = "n,,n=billing,r=theirs";
 
-/// and last.
+/// Builds the SCRAM client-final message.
 fn scram_last(hash: ScramHash, challenge: &[u8], password: &str) -> String {
     let challenge = std::str::from_utf8(challenge).unwrap();
     let [nonce, salt, "i=4096"] = challenge.split(',').collect::<Vec<_>>()[..] else { panic!("{challenge}") };
@@ -213,7 +213,7 @@ async fn who_shows_no_key_or_a_wrong_one_is_not_let_in() {
     assert_eq!((refused.error_code, refused.mechanisms.len()), (33, 4));
     assert!(client.receive().await.is_none(), "closed");
 
-    // It does not even get to send much.
+    // An unauthenticated client cannot send a large request.
     let mut client = Client::of(&bus);
     client.io.write_u32(100_000).await.unwrap();
     client.io.write_i16(ApiKey::Produce as i16).await.unwrap();

@@ -1,4 +1,4 @@
-//! Why a connection ends that neither side wanted to end, and what is logged of it.
+//! Errors that end a connection, and their rate-limited logging.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,57 +11,54 @@ use tokio::time::Instant;
 use super::strangers::Stranger;
 use crate::dispatch::Unanswered;
 
-/// How long the same trouble is not logged again. Clients connect anew at once, and meet it again.
+/// Minimum time between warnings for the same error. Clients reconnect immediately and hit it again.
 const SAY_AGAIN: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// The reason why a connection ended abnormally.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Trouble {
-    /// The network, or the client without a goodbye.
+    /// The network failed, or the client disconnected abruptly.
     #[error("the connection was lost: {0}")]
     Broken(#[from] io::Error),
-    /// Nothing was asked for a long time.
+    /// The client sent no request within the idle timeout.
     #[error("the connection was idle for {} s", .0.as_secs())]
     Silent(Duration),
-    /// A request began, and did not end in time.
+    /// The client started a request but did not finish sending it in time.
     #[error("the client did not finish sending a request within {} s", .0.as_secs())]
     Slow(Duration),
-    /// Too much at once.
+    /// The request exceeds the size limit.
     #[error("the request is too large: {bytes} bytes, and the limit is {limit}")]
     TooLarge {
-        /// What the client announces.
+        /// Request size that the client declared.
         bytes: usize,
-        /// What it may have.
+        /// Maximum request size, in bytes.
         limit: usize,
     },
-    /// No client of Kafka.
+    /// The client does not use the Kafka protocol.
     #[error("the client uses {}, which this node serves on a different port", .0.protocol())]
     Stranger(Stranger),
-    /// Too short to be a request.
+    /// The frame is too short to be a request.
     #[error("the client sent data that is not a Kafka request")]
     NoRequest,
-    /// A request that is not in `versions`.
+    /// The API key or version is not listed in `versions`.
     #[error("Kafka API {key} version {version} is not supported; the client skipped or ignored ApiVersions")]
     NotOffered {
-        /// Kafka's number of the request.
         key: i16,
-        /// Its version.
         version: i16,
     },
-    /// The client is not let in, and its request has no room to say so.
+    /// The client is not authenticated, and the response has no field to report that.
     #[error("the client was rejected: {0}")]
     NotLetIn(#[from] ApiError),
-    /// See there.
+    /// No response could be produced for the request.
     #[error(transparent)]
     Unanswered(#[from] Unanswered),
 }
 
-/// Logs what ends connections, the same once a minute.
+/// Logs connection errors. A repeated error is logged as a warning only once a minute.
 #[derive(Debug, Default)]
 pub(super) struct Log(Mutex<Option<(String, Instant)>>);
 
 impl Log {
-    /// Takes note.
     pub fn note(&self, from: SocketAddr, trouble: &Trouble) {
         let why = trouble.to_string();
         if matches!(trouble, Trouble::Broken(_) | Trouble::Silent(_)) || !self.is_news(&why) {

@@ -1,7 +1,7 @@
-//! Produce and InitProducerId: hands batches to the bus as they came, and says what became of them.
+//! Handles Produce and InitProducerId.
 //!
-//! Those of a partition are stored in the order in which the bus is first asked for them, and clients have several requests under way. So a
-//! request hands over all of its batches when it is first polled, and waits for nothing before that.
+//! The backend stores a partition's batches in the order of submission, and clients pipeline requests. So a request
+//! submits all of its batches on its first poll, without awaiting anything first.
 
 mod producer_id;
 mod records;
@@ -35,20 +35,20 @@ use crate::topic::names::{self, Topic};
 
 pub(crate) use producer_id::init_producer_id;
 
-/// The shortest wait. With `acks=1` Kafka leaves a client's timeout out of account, so that some send none.
+/// Lower bound on the publish timeout. Kafka ignores the timeout with `acks=1`, so some clients send none.
 const SHORTEST_WAIT: Duration = Duration::from_secs(1);
 
-/// The value of `acks` that asks for the stream's `min_regions`, as it asks for `min.insync.replicas` in Kafka.
+/// The `acks` value that requires the stream's `min_regions`, just as it requires `min.insync.replicas` in Kafka.
 const ACKS_ALL: i16 = -1;
 
-/// Why batches were not stored, or are not known to be.
+/// The reason why batches were not stored, or may not have been.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Refusal {
     error: ResponseError,
     message: String,
-    /// Where the partition begins, if that is said.
+    /// The partition's start offset, if the client needs it.
     start: Option<Offset>,
-    /// Which of a batch's events are at fault, if some are and not the whole.
+    /// Indexes of the invalid events. Empty if the error concerns the whole batch.
     events: Vec<i32>,
 }
 
@@ -58,13 +58,13 @@ impl Refusal {
     }
 }
 
-/// What a client has sent for a partition.
+/// The batches that a client sent for one partition.
 struct Sent {
     lane: Lane,
     batches: Vec<Publish>,
 }
 
-/// Answers Produce. None: the client wants no answer.
+/// Handles Produce. Returns `None` if the client expects no response (`acks=0`).
 pub(crate) async fn produce<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -75,7 +75,7 @@ pub(crate) async fn produce<C: Caller>(
 
 async fn answer<C: Caller>(caller: &C, request: ProduceRequest) -> Option<ProduceResponse> {
     let acks = request.acks;
-    // Java's client gives up on the request after the same timeout, so the answer has to leave a little earlier.
+    // The Java client abandons the request after the same timeout, so respond slightly earlier.
     let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0));
     let within = (timeout * 9 / 10).max(SHORTEST_WAIT);
     let mut topics = Vec::new();
@@ -91,7 +91,8 @@ async fn answer<C: Caller>(caller: &C, request: ProduceRequest) -> Option<Produc
         }
         topics.push((data.name, partitions));
     }
-    // Here and not in `join_all`, which may be interrupted; and tokio would keep those that come late in a long list from queueing.
+    // Poll every write once here, because `join_all` may yield early. `unconstrained` stops tokio's task budget from
+    // deferring writes late in a long list.
     for stored in &mut storing {
         let _ = futures::poll!(unconstrained(stored));
     }
@@ -105,14 +106,14 @@ async fn answer<C: Caller>(caller: &C, request: ProduceRequest) -> Option<Produc
     (acks != 0).then(|| response.with_throttle_time_ms(Flow::In.throttle_ms(caller)))
 }
 
-/// The topic of a name, if clients can publish to it here.
+/// Looks up a topic and checks that clients can publish to it in this region.
 fn find<C: Caller>(caller: &C, acks: i16, name: &str) -> Result<Topic, Refusal> {
     if !(-1..=1).contains(&acks) {
         let message = format!("invalid value {acks} for acks: expected 0, 1 or all (-1)");
         return Err(Refusal::new(ResponseError::InvalidRequiredAcks, message));
     }
     let topic = names::meant(name, |stream| caller.known(stream)).ok_or_else(|| {
-        // Nobody is asked: requests that come meanwhile would pass this one. The client sends it again.
+        // Do not query the catalog: later requests would overtake this one. The client retries.
         Refusal::new(ResponseError::UnknownTopicOrPartition, format!("topic {name} is unknown to this node"))
     })?;
     if topic.is_internal() {
@@ -142,7 +143,7 @@ fn sent<C: Caller>(
         Refusal::new(ResponseError::UnknownTopicOrPartition, message)
     })?;
     let mut batches = records::batches(records.unwrap_or_default())?;
-    // Who may not publish hears that from the bus, and has nothing decompressed here.
+    // Do not decompress batches for a client that may not publish. The backend rejects it later.
     let stream = topic.stream();
     if stream.rules != TopicRules::default() && caller.may_publish(lane.stream) {
         let apply = |batch| rules::apply(stream.name.as_str(), stream.rules, batch, SystemClock.now());
@@ -158,7 +159,7 @@ fn sent<C: Caller>(
     Ok(Sent { lane, batches: batches.into_iter().map(publish).collect() })
 }
 
-/// Has batches stored, and gives what became of the first.
+/// Stores a partition's batches and returns the result of the first one.
 async fn store<C: Caller>(caller: &C, sent: Result<Sent, Refusal>) -> Result<Published, Refusal> {
     let Sent { lane, batches } = sent?;
     let all = try_join_all(batches.into_iter().map(|batch| publish(caller, lane, batch))).await?;
@@ -173,7 +174,7 @@ async fn publish<C: Caller>(caller: &C, lane: Lane, batch: Publish) -> Result<Pu
     };
     let mut refusal = Refusal::new(refused(&error, &bytes), error.message);
     if error.reason == Reason::ProducerExpired {
-        // Java's clients go on with a new epoch only once they know where the partition begins.
+        // The Java client continues with a new epoch only if it knows the partition's start offset.
         refusal.start = start(caller, &stream, lane).await;
     }
     Err(refusal)
@@ -182,7 +183,7 @@ async fn publish<C: Caller>(caller: &C, lane: Lane, batch: Publish) -> Result<Pu
 fn refused(error: &ApiError, batch: &[u8]) -> ResponseError {
     let is_damaged = || BatchView::new(batch).is_ok_and(|batch| batch.crc() != batch.computed_crc());
     match error.reason {
-        // On its way, if anywhere: it may be sent again.
+        // The batch may have been corrupted in transit, so the client can retry.
         Reason::BadBatch if is_damaged() => ResponseError::CorruptMessage,
         Reason::DurabilityUnavailable if error.metadata.contains_key("offset") => {
             ResponseError::NotEnoughReplicasAfterAppend
@@ -197,14 +198,13 @@ async fn start<C: Caller>(caller: &C, stream: &Arc<StreamView>, lane: Lane) -> O
     extents.iter().find(|extent| extent.lane == lane).map(|extent| extent.start)
 }
 
-/// What the client is told of a partition.
 fn said((partition, stored): (i32, Result<Published, Refusal>)) -> PartitionProduceResponse {
     let answer = PartitionProduceResponse::default().with_index(partition);
     let at_fault = |index| {
         BatchIndexAndErrorMessage::default().with_batch_index(index).with_batch_index_error_message(None)
     };
     match stored {
-        // Producers act on the start only where they are refused, and there it is exact.
+        // Producers use the start offset only in error responses, where it is exact.
         Ok(Published { first, start }) => {
             answer.with_base_offset(first.0 as i64).with_log_start_offset(start.0 as i64)
         }

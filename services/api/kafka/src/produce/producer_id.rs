@@ -1,4 +1,4 @@
-//! InitProducerId: what makes a producer's retries harmless.
+//! Handles InitProducerId, which makes a producer's retries idempotent.
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse, ProducerId};
@@ -8,7 +8,7 @@ use crate::bus::Caller;
 use crate::session::Session;
 use crate::{refusals, transactions};
 
-/// Answers InitProducerId. As in Kafka, whoever has an id and asks again is given another, unless it has a transactional one.
+/// Handles InitProducerId. As in Kafka, a repeated request gets a new producer id unless it has a transactional id.
 pub(crate) async fn init_producer_id<C: Caller>(
     session: &Session<C>,
     version: i16,
@@ -39,7 +39,7 @@ pub(super) async fn answer<C: Caller>(
 
 fn refused(error: &ApiError) -> ResponseError {
     match error.reason {
-        // The one "not now" after which every producer asks again.
+        // This is the only transient error that every producer retries.
         reason if reason.is_passing() => ResponseError::CoordinatorLoadInProgress,
         Reason::PermissionDenied => ResponseError::ClusterAuthorizationFailed,
         _ => refusals::error(error),

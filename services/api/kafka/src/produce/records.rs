@@ -1,4 +1,4 @@
-//! Takes apart what a client has sent for a partition. Pure.
+//! Splits a partition's record data into batches.
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
@@ -6,10 +6,10 @@ use meridian_batch::{HEADER_BYTES, layout};
 
 use crate::produce::Refusal;
 
-/// The batches, at least one. Clients send just one; whatever is in it the bus looks at.
+/// Splits `records` into one or more batches. Clients normally send one. The backend validates the contents.
 ///
 /// # Errors
-/// They are of an old format, or none.
+/// If a batch is incomplete or uses a legacy format.
 pub(super) fn batches(mut records: Bytes) -> Result<Vec<Bytes>, Refusal> {
     let mut batches = Vec::new();
     while !records.is_empty() || batches.is_empty() {
@@ -19,7 +19,6 @@ pub(super) fn batches(mut records: Bytes) -> Result<Vec<Bytes>, Refusal> {
     Ok(batches)
 }
 
-/// How long the first batch is.
 fn length(records: &[u8]) -> Result<usize, Refusal> {
     if let Some(old) = records.get(layout::MAGIC).filter(|magic| **magic < layout::MAGIC_V2) {
         let message = format!(
@@ -71,7 +70,7 @@ mod tests {
     #[test]
     fn old_formats_are_named() {
         for magic in [0, 1] {
-            // The shortest message there was.
+            // 26 bytes is the shortest legacy message.
             let mut message = [0; 26];
             message[layout::MAGIC] = magic;
             assert_eq!(refused(&message), ResponseError::UnsupportedForMessageFormat);

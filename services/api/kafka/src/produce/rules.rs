@@ -1,4 +1,4 @@
-//! Applies a topic's settings to a produced batch: required keys, timestamp limits and the codec. Pure.
+//! Applies a topic's settings to a produced batch: required keys, timestamp limits and the codec.
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
@@ -11,13 +11,14 @@ use meridian_types::Timestamp;
 use crate::TopicRules;
 use crate::produce::Refusal;
 
-/// Most events of a batch that an answer names.
+/// Maximum number of invalid events that a response lists per batch.
 const NAMED: usize = 1000;
 
-/// The batch to store. It is decoded only if a rule needs that. An invalid batch is passed on, and the bus says what is wrong with it.
+/// Returns the batch to store, decoding it only if a rule requires that. A malformed batch is returned unchanged, for
+/// the backend to reject.
 ///
 /// # Errors
-/// INVALID_RECORD or INVALID_TIMESTAMP, with the events at fault; MESSAGE_TOO_LARGE.
+/// INVALID_RECORD or INVALID_TIMESTAMP, with the indexes of the invalid events; MESSAGE_TOO_LARGE.
 pub(super) fn apply(topic: &str, rules: TopicRules, batch: Bytes, now: Timestamp) -> Result<Bytes, Refusal> {
     let TopicRules { is_compacted, codec, max_past_ms, max_future_ms } = rules;
     let Ok(view) = BatchView::new(&batch) else { return Ok(batch) };
@@ -60,10 +61,10 @@ pub(super) fn apply(topic: &str, rules: TopicRules, batch: Bytes, now: Timestamp
 }
 
 fn records(batch: Bytes) -> Result<Records, BatchError> {
-    // How large an event may be is for the bus to say.
+    // The backend enforces the event size limit.
     let (batch, limits) = (outside_transaction(batch), &Limits::STORED);
     match decode(batch.clone(), limits) {
-        // Some clients leave that to the broker.
+        // Some clients leave the maximum timestamp for the broker to fill in.
         Err(BatchError::MaxTimestamp { .. }) => {
             accept(batch, limits).and_then(|(batch, _)| decode(batch, limits))
         }
@@ -71,7 +72,7 @@ fn records(batch: Bytes) -> Result<Records, BatchError> {
     }
 }
 
-/// Fails with the indexes of the events that are at fault.
+/// Fails with the indexes of the events that match `is_invalid`, if there are any.
 fn refuse_where(records: &Records, is_at_fault: impl Fn(&Event) -> bool) -> Result<(), Vec<i32>> {
     let faulty = (0..).zip(records.clone()).filter(|(_, record)| is_at_fault(&record.event));
     let events: Vec<i32> = faulty.map(|(index, _)| index).take(NAMED).collect();
@@ -100,7 +101,7 @@ mod tests {
     const PRODUCER: Producer =
         Producer { id: ProducerId(7), epoch: ProducerEpoch(2), sequence: Sequence::ZERO };
 
-    /// A batch of events with these keys and timestamps.
+    /// Builds a batch of events with these keys and timestamps.
     fn batch(codec: Codec, events: &[(Option<&'static str>, u64)]) -> Bytes {
         let mut batch = BatchBuilder::new(codec).with_producer(PRODUCER);
         for (key, time) in events {

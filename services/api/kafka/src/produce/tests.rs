@@ -1,4 +1,4 @@
-//! Produce and InitProducerId against a bus in memory.
+//! Tests Produce and InitProducerId against an in-memory backend.
 
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{InitProducerIdRequest, TopicName, TransactionalId};
@@ -11,7 +11,7 @@ use super::*;
 use crate::bus::{Extent, Given, Names, Sight, Wanted, World};
 use crate::fake::{FakeBus, FakeCaller, HERE, batch};
 
-/// What a client sends to partitions of a topic.
+/// Builds a Produce request for some partitions of a topic.
 fn request(topic: &'static str, partitions: Vec<(i32, Bytes)>) -> ProduceRequest {
     let partition =
         |(index, records)| PartitionProduceData::default().with_index(index).with_records(Some(records));
@@ -21,7 +21,7 @@ fn request(topic: &'static str, partitions: Vec<(i32, Bytes)>) -> ProduceRequest
     ProduceRequest::default().with_acks(-1).with_topic_data(vec![topic])
 }
 
-/// By partition: its error, and the first offset.
+/// Returns each partition's index, error and base offset.
 async fn told<C: Caller>(caller: &C, request: ProduceRequest) -> Vec<(i32, Option<ResponseError>, i64)> {
     let response = answer(caller, request).await.unwrap();
     let partitions = response.responses.into_iter().flat_map(|topic| topic.partition_responses);
@@ -92,7 +92,7 @@ async fn a_compacted_topic_takes_no_event_without_a_key() {
     assert_eq!((refused.error_code, named), (ResponseError::InvalidRecord.code(), vec![0, 1]));
 }
 
-/// A bus that notes what it is asked to publish, and does nothing about it before its gate is closed.
+/// A caller that records the partition of each publish, and blocks the publish until `gate` is closed.
 #[derive(Clone)]
 struct Slow {
     bus: FakeCaller,
@@ -108,7 +108,7 @@ impl Caller for Slow {
 
     async fn publish(&self, batch: Publish) -> Result<Published, ApiError> {
         self.asked.lock().push(batch.partition.0);
-        // Nobody is ever let through: whoever waits hears that it is over.
+        // The semaphore has no permits, so this returns only when it is closed.
         let _ = self.gate.acquire().await;
         match self.refuses {
             Some(reason) => Err(ApiError::new(reason, "as the test says")),
@@ -200,7 +200,7 @@ async fn a_request_hands_over_all_it_has_before_the_next_one_comes() {
     assert_eq!((first.unwrap().responses[0].partition_responses.len(), next.len()), (200, 1));
 }
 
-/// Without that a client of Java's sends the batch again until its time is over.
+/// Without the start offset, the Java client resends the batch until its timeout expires.
 #[tokio::test]
 async fn a_producer_that_is_unknown_is_told_where_the_partition_begins() {
     for (reason, start) in [(Reason::ProducerExpired, 0), (Reason::OutOfSequence, -1)] {
@@ -220,7 +220,7 @@ fn too_few_regions_are_reported_as_too_few_replicas() {
     assert_eq!(refused(&not_stored.with("offset", 7), &[]), ResponseError::NotEnoughReplicasAfterAppend);
 }
 
-/// The error, the id and the epoch.
+/// Sends InitProducerId and returns the error code, producer id and epoch.
 async fn begun(bus: &FakeBus, transactional_id: Option<&'static str>) -> (i16, i64, i16) {
     let transactional_id = transactional_id.map(|id| TransactionalId(StrBytes::from_static_str(id)));
     let request = InitProducerIdRequest::default().with_transactional_id(transactional_id);

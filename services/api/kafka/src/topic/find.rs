@@ -1,4 +1,4 @@
-//! Finds topics by what clients call them.
+//! Looks up topics by name, id or lane.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::internal;
 use super::names::{self, Topic};
 use crate::{Caller, StreamView};
 
-/// The topic of a name. Where this node knows none, whoever decides about streams is asked for one of that very name.
+/// Looks up a topic by name. If this node knows none, it queries the catalog for a stream with exactly that name.
 ///
 /// # Errors
 /// As [`Caller::stream`].
@@ -21,7 +21,7 @@ pub(crate) async fn by_name<C: Caller>(caller: &C, name: &str) -> Result<Topic, 
     own(name, caller.stream(name).await?)
 }
 
-/// Like [`by_name`], but never waits for the catalog: for names that clients ask for again and again although they do not exist.
+/// Like [`by_name`], but never waits for the catalog. Use it where clients repeatedly request names that do not exist.
 ///
 /// # Errors
 /// As [`Caller::local_stream`].
@@ -38,7 +38,7 @@ fn own(name: &str, stream: Arc<StreamView>) -> Result<Topic, ApiError> {
     })
 }
 
-/// The topic of an id: UNKNOWN_TOPIC_ID where there is none.
+/// Looks up a topic by id. `None` corresponds to UNKNOWN_TOPIC_ID.
 pub(crate) fn by_id<C: Caller>(caller: &C, id: Uuid) -> Option<Topic> {
     let (stream, origin) = names::read_id(id)?;
     if stream == internal::ID {
@@ -47,7 +47,7 @@ pub(crate) fn by_id<C: Caller>(caller: &C, id: Uuid) -> Option<Topic> {
     by_lane(caller, stream, origin).filter(|topic| topic.id() == id)
 }
 
-/// The topic that the lanes of a writer are. None: the client may not see it, or another stream has its name.
+/// Returns the topic for one origin's lanes, or `None` if the client may not see it or another stream has its name.
 pub(crate) fn by_lane<C: Caller>(caller: &C, stream: StreamId, origin: Origin) -> Option<Topic> {
     let topic = Topic::of(caller.known_by_id(stream)?, origin)?;
     let meant = topic.is_own() || caller.known(&topic.name()).is_none();

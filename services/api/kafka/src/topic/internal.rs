@@ -1,5 +1,7 @@
-//! `__consumer_offsets`, which Kafka's tools and clients expect. Positions are in the bus's groups, so here it is empty for ever: a stream that
-//! the listener makes up. Flows in: reads of any lanes. Flows out: those of the bus's, to the bus. Must never name it to the bus.
+//! A synthetic `__consumer_offsets` topic, which Kafka tools and clients expect.
+//!
+//! The topic is always empty, because offsets are stored in native groups. Its lane must never be passed to the
+//! backend.
 
 use std::sync::{Arc, LazyLock};
 
@@ -10,24 +12,24 @@ use meridian_wire::ApiError;
 
 use crate::{Caller, Extent, Given, StreamView, TopicRules, Wanted, Writer};
 
-/// Its name, unless a stream has that.
+/// Name of the internal topic. A real stream with this name takes precedence.
 pub(crate) const NAME: &str = "__consumer_offsets";
 /// The empty stream whose placeholder queues store the settings of share groups below feature level 13.
 pub(crate) const PRESETS: &str = "__share_group_state";
-/// No stream of the bus has this id.
+/// Stream id of the internal topic. No real stream has this id.
 pub(crate) const ID: StreamId = StreamId(0);
-/// Its one partition.
+/// The internal topic's only lane.
 pub(super) const LANE: Lane =
     Lane { stream: ID, partition: Partition(0), origin: Origin::first(RegionId(0)) };
-/// What is said to whoever wants to change it.
+/// Error message for attempts to modify the internal topic.
 pub(crate) const ONLY_READ: &str = "topic __consumer_offsets is internal and read-only; change offsets by committing them, or with \
  `meridian group reset`";
 
-/// See the module.
+/// Returns the synthetic stream behind the internal topic.
 pub(super) fn stream() -> Arc<StreamView> {
     static STREAM: LazyLock<Arc<StreamView>> = LazyLock::new(|| {
-        let name = StreamName::new(NAME).expect("streams can have this name");
-        let region = RegionName::new("nowhere").expect("regions can have this name");
+        let name = StreamName::new(NAME).expect("the internal topic name is a valid stream name");
+        let region = RegionName::new("nowhere").expect("the placeholder is a valid region name");
         let writers = vec![Writer { region, origin: LANE.origin, is_closed: false }];
         Arc::new(StreamView {
             id: ID,
@@ -41,10 +43,10 @@ pub(super) fn stream() -> Arc<StreamView> {
     Arc::clone(&STREAM)
 }
 
-/// [`Caller::extents`] of any stream, this one too.
+/// Like [`Caller::extents`], but also handles the internal topic.
 ///
 /// # Errors
-/// Those of the bus.
+/// As [`Caller::extents`].
 pub(crate) async fn extents<C: Caller>(
     caller: &C,
     stream: &Arc<StreamView>,
@@ -63,7 +65,7 @@ pub(crate) async fn extents<C: Caller>(
     }])
 }
 
-/// [`Caller::read`] of any lanes, this one too.
+/// Like [`Caller::read`], but also handles the internal topic's lane.
 pub(crate) async fn read<C: Caller>(caller: &C, wanted: Vec<Wanted>) -> Vec<Result<Given, ApiError>> {
     let places: Vec<usize> = (0..wanted.len()).filter(|at| wanted[*at].lane == LANE).collect();
     let mut given = caller.read(of_the_bus(wanted)).await;
@@ -83,7 +85,7 @@ pub(crate) async fn read<C: Caller>(caller: &C, wanted: Vec<Wanted>) -> Vec<Resu
     given
 }
 
-/// Without this lane, which never grows.
+/// Removes requests for the internal lane, which never has events.
 pub(crate) fn of_the_bus(mut wanted: Vec<Wanted>) -> Vec<Wanted> {
     wanted.retain(|one| one.lane != LANE);
     wanted

@@ -1,4 +1,5 @@
-//! What a topic is: its name, its id, its lanes. Sessions and groups build on it, handlers of [`topics`](crate::topics) on those.
+//! Maps streams to Kafka topics: names, ids and lanes. Sessions, groups and the handlers in [`topics`](crate::topics)
+//! build on this module.
 
 pub(crate) mod find;
 pub(crate) mod internal;

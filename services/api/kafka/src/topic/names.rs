@@ -1,8 +1,10 @@
-//! Streams as Kafka's clients know them. What this region writes of stream `orders` is topic `orders`, what region `eu` does is `eu.orders`, as
-//! MirrorMaker 2 names it.
+//! Maps streams to Kafka topic names and ids.
 //!
-//! A stream may itself be called `eu.orders`. Then that is what the name means, and eu's part of `orders` has no topic. Pure: [`super::find`]
-//! asks the bus.
+//! The events that this region writes to stream `orders` form topic `orders`. Those of region `eu` form `eu.orders`, as
+//! in MirrorMaker 2. If a stream is itself called `eu.orders`, it takes the name, and eu's part of `orders` has no
+//! topic.
+//!
+//! This module does no I/O; [`super::find`] queries the backend.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -20,12 +22,12 @@ use crate::{Names, StreamView, Writer};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Topic {
     stream: Arc<StreamView>,
-    /// Which of the stream's writers; this region is the first.
+    /// Index into the stream's writers. 0 is this region.
     writer: usize,
 }
 
 impl Topic {
-    /// What this region writes of a stream.
+    /// Returns the topic for the lanes that this region writes.
     pub(crate) fn own(stream: Arc<StreamView>) -> Option<Self> {
         Self::written(stream, |_| true)
     }
@@ -35,17 +37,17 @@ impl Topic {
         Self::written(stream, |writer| writer.origin == origin)
     }
 
-    /// See [`internal`].
+    /// Returns the synthetic `__consumer_offsets` topic.
     fn internal() -> Self {
         Self { stream: internal::stream(), writer: 0 }
     }
 
-    /// Whether it is that one, which the bus knows nothing of.
+    /// Whether this is the synthetic topic, which the backend does not know.
     pub(crate) fn is_internal(&self) -> bool {
         self.stream.id == internal::ID
     }
 
-    /// Whether tools and clients are to pass over it, unless they are asked for it.
+    /// Whether tools and clients should omit the topic unless it is requested explicitly.
     pub(crate) fn is_hidden(&self) -> bool {
         self.is_internal() || self.stream.name.as_str() == internal::PRESETS
     }
@@ -55,41 +57,41 @@ impl Topic {
         Some(Self { stream, writer })
     }
 
-    /// The stream that it is of.
     pub(crate) fn stream(&self) -> &Arc<StreamView> {
         &self.stream
     }
 
-    /// Who writes it.
+    /// Returns the region and origin that write the topic.
     pub(crate) fn writer(&self) -> &Writer {
         &self.stream.writers[self.writer]
     }
 
-    /// Whether this region does: nobody can publish to the others here.
+    /// Whether this region writes the topic. All other topics are read-only here.
     pub(crate) fn is_own(&self) -> bool {
         self.writer == 0 && !self.is_internal()
     }
 
-    /// Its name for Kafka's clients.
     pub(crate) fn name(&self) -> String {
         let stream = &self.stream.name;
         if self.writer == 0 { stream.to_string() } else { written_in(&self.writer().region, stream) }
     }
 
-    /// Its id for Kafka's clients. Whoever writes on after a restore has another one, and so has a stream that was made anew.
+    /// Returns the Kafka topic id. It changes when the region is restored or the stream is recreated.
     pub(crate) fn id(&self) -> Uuid {
         let stream = u128::from(self.stream.id.0) << 32;
-        // A client that still has the id of `orders` from before a restore must not take the closed lanes for that topic.
+        // A client that cached the id of `orders` before a restore must not mistake the closed lanes for that topic.
         let mark = if self.writer().is_closed { CLOSED_MARK } else { MARK };
         Uuid::from_u128((mark << 96) | stream | u128::from(self.writer().origin.to_u32()))
     }
 
-    /// The leader epoch of all its partitions: how often its region was founded. Elections within lose nothing, so clients need not know of them.
+    /// Returns the leader epoch of all partitions, which is the region's incarnation. Elections within an incarnation
+    /// lose no data, so clients need not see them.
     pub(crate) fn epoch(&self) -> i32 {
         i32::from(self.writer().origin.incarnation.0)
     }
 
-    /// Why a client that takes this for the leader epoch is to ask for the topic's metadata anew. −1: it has none.
+    /// Returns the error that makes a client with a different leader epoch refresh its metadata. -1 means that the
+    /// client has no epoch.
     pub(crate) fn fenced(&self, epoch: i32) -> Option<ResponseError> {
         let now = self.epoch();
         if epoch < 0 || epoch == now {
@@ -101,36 +103,36 @@ impl Topic {
         }
     }
 
-    /// The lane that is a partition of it. None: it has no such partition.
+    /// Returns the lane of a partition, or `None` if the partition does not exist.
     pub(crate) fn lane(&self, partition: i32) -> Option<Lane> {
         let partition =
             u32::try_from(partition).ok().filter(|&partition| partition < self.stream.partitions)?;
         Some(Lane { stream: self.stream.id, partition: Partition(partition), origin: self.writer().origin })
     }
 
-    /// How much of its name says whose it is. Of two topics of one name that with less is meant.
+    /// Length of the region prefix in the topic's name. If two topics have the same name, the shorter prefix wins.
     fn prefix(&self) -> usize {
         if self.is_own() { 0 } else { self.writer().region.as_str().len() }
     }
 }
 
-/// The name of what another region writes of a stream.
+/// Returns the topic name for another region's part of a stream.
 fn written_in(region: &RegionName, stream: &StreamName) -> String {
     [region.as_str(), stream.as_str()].join(".")
 }
 
-/// The first bytes of each topic id. Never 0, as Kafka keeps the lowest ids for itself.
+/// The first bytes of each topic id. Never 0, because Kafka reserves the lowest ids.
 const MARK: u128 = 0x6d65_7231;
-/// The same for topics of closed incarnations.
+/// The id prefix for topics of closed incarnations.
 const CLOSED_MARK: u128 = 0x6d65_7232;
 
-/// What [`Topic::id`] was made of; none: it is of another cluster's making.
+/// Decodes the stream and origin from a [`Topic::id`]. Returns `None` for an id that Meridian did not generate.
 pub(crate) fn read_id(id: Uuid) -> Option<(StreamId, Origin)> {
     let id = id.as_u128();
     matches!(id >> 96, MARK | CLOSED_MARK).then(|| (StreamId((id >> 32) as u64), Origin::from_u32(id as u32)))
 }
 
-/// The topic that a name means among the streams that are known.
+/// Resolves a topic name, using `lookup` to find streams by name.
 pub(crate) fn meant(name: &str, known: impl Fn(&str) -> Option<Arc<StreamView>>) -> Option<Topic> {
     let others = || {
         name.match_indices('.').find_map(|(dot, _)| {
@@ -145,7 +147,7 @@ pub(crate) fn meant(name: &str, known: impl Fn(&str) -> Option<Arc<StreamView>>)
         .or_else(|| (name == internal::NAME).then(Topic::internal))
 }
 
-/// The names of [`listed`] alone, in no order, and some perhaps twice.
+/// Returns only the names of the [`listed`] topics, unordered and possibly with duplicates.
 pub(crate) fn of(seen: &Names) -> impl Iterator<Item = String> {
     let all = seen.streams.iter().flat_map(|stream| {
         let others = seen.other_regions.iter().map(|region| written_in(region, stream));
@@ -154,14 +156,14 @@ pub(crate) fn of(seen: &Names) -> impl Iterator<Item = String> {
     all.filter(|name| name.len() <= NAME_BYTES).chain([internal::NAME.to_owned()])
 }
 
-/// What a client is told that asks for all topics: [`all`], and the internal one.
+/// Returns the topics to list for a client: [`all`], plus the internal topic.
 pub(crate) fn listed(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
     let mut topics = all(streams);
     topics.entry(internal::NAME.to_owned()).or_insert_with(Topic::internal);
     topics
 }
 
-/// All topics of some streams, by name. Those whose names would be too long for Kafka are left out.
+/// Returns all topics of `streams` by name, omitting names that are too long for Kafka.
 pub(crate) fn all(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
     let mut topics = BTreeMap::new();
     for stream in streams {
@@ -191,7 +193,7 @@ mod tests {
 
     use super::*;
 
-    /// A stream as region `us` sees it, with `eu` founded for the third time.
+    /// Builds a stream as region `us` sees it, with `eu` in its third incarnation.
     fn stream(id: u64, name: &str) -> Arc<StreamView> {
         let writer = |region: u16, name: &str, incarnation: u16| Writer {
             region: RegionName::new(name).unwrap(),

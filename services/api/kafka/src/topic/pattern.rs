@@ -1,5 +1,6 @@
-//! A pattern for names of topics, in RE2's syntax. Flows in: a client's text. Flows out: whether a name matches as a whole. Must never take more
-//! than one step for a byte of a name, whatever the pattern is: what would is refused.
+//! Topic name patterns in RE2 syntax.
+//!
+//! Matching takes one step per byte of the name. Patterns that are too large to compile to a DFA are rejected.
 
 use regex_automata::dfa::dense::{Builder, Config, DFA};
 use regex_automata::dfa::{Automaton as _, StartKind};
@@ -7,12 +8,11 @@ use regex_automata::nfa::thompson;
 use regex_automata::util::syntax;
 use regex_automata::{Anchored, Input, MatchKind};
 
-/// The longest one.
 const TEXT_BYTES: usize = 8 << 10;
-/// What its automaton may take, and each step on the way there. That bounds the time, too.
+/// Memory limit for the DFA and for each stage of its compilation. It also bounds the compile time.
 const BYTES: usize = 2 << 20;
 
-/// Why topics are not looked up by a pattern.
+/// The reason why a topic pattern is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BadPattern {
     #[error("invalid pattern: expected RE2 syntax without Unicode classes: {0}")]
@@ -26,15 +26,15 @@ pub(crate) enum BadPattern {
     TooMany(usize),
 }
 
-/// See the module.
+/// A compiled topic name pattern.
 #[derive(Debug)]
 pub(crate) struct Pattern(DFA<Vec<u32>>);
 
 impl Pattern {
-    /// Reads one. A large one takes a tenth of a second.
+    /// Compiles a pattern, which takes about 100 ms for a large one.
     ///
     /// # Errors
-    /// [`BadPattern`].
+    /// [`PatternError`] if the pattern is invalid or too large.
     pub fn new(text: &str) -> Result<Self, BadPattern> {
         if text.len() > TEXT_BYTES {
             return Err(BadPattern::TooLarge);
@@ -46,21 +46,21 @@ impl Pattern {
         let steps = thompson::Config::new().utf8(false).which_captures(thompson::WhichCaptures::None);
         let steps =
             thompson::Compiler::new().configure(steps.nfa_size_limit(Some(BYTES))).build_from_hir(&parsed);
-        // Of all matches the longest is found, and so the whole name if it is one.
+        // `MatchKind::All` finds the longest match, which is the whole name if that matches.
         let config = Config::new().match_kind(MatchKind::All).start_kind(StartKind::Anchored);
         let config = config.dfa_size_limit(Some(BYTES)).determinize_size_limit(Some(BYTES));
         let built = steps.ok().and_then(|steps| Builder::new().configure(config).build_from_nfa(&steps).ok());
         built.map(Self).ok_or(BadPattern::TooLarge)
     }
 
-    /// Whether all of a name matches.
+    /// Whether the whole name matches.
     pub fn matches(&self, name: &str) -> bool {
         let found = self.0.try_search_fwd(&Input::new(name).anchored(Anchored::Yes));
         matches!(found, Ok(Some(end)) if end.offset() == name.len())
     }
 }
 
-/// Writes `\Q…\E`, as Java's `Pattern.quote` makes it, in the way that the parser knows.
+/// Rewrites `\Q…\E`, as produced by Java's `Pattern.quote`, to escapes that the parser supports.
 fn without_quotes(text: &str) -> String {
     let (mut plain, mut rest) = (String::with_capacity(text.len()), text);
     while let Some((before, escaped)) = rest.split_once('\\') {

@@ -1,4 +1,4 @@
-//! Who may do what, by way of Kafka's ACLs: DescribeAcls, CreateAcls, DeleteAcls. What they mean here is said in `grants`.
+//! Handles DescribeAcls, CreateAcls and DeleteAcls. The `grants` module maps ACLs to grants.
 
 use std::collections::BTreeMap;
 
@@ -20,10 +20,10 @@ use super::{Refused, at_once, names};
 use crate::Caller;
 use crate::session::Session;
 
-/// The most ACLs of a request: what one means may depend on all others.
+/// Maximum number of ACLs per request. The meaning of one ACL can depend on all the others.
 const ACLS: usize = 1000;
 
-/// Grants are of a tenant, ACLs of the client's own.
+/// Returns the caller's tenant. Grants name a tenant and ACLs do not, so ACLs apply to this one.
 async fn own_tenant<C: Caller>(caller: &C) -> Result<String, Refused> {
     let who = caller.call(v1::WhoAmIRequest {}).await?;
     if who.tenant.is_empty() {
@@ -33,7 +33,7 @@ async fn own_tenant<C: Caller>(caller: &C) -> Result<String, Refused> {
     Ok(who.tenant)
 }
 
-/// Who may not do this may not do it on any topic.
+/// Converts an error, reporting a permission denial for the cluster rather than for a topic.
 fn denied(error: ApiError) -> Refused {
     match error.reason {
         Reason::PermissionDenied => Refused::new(ResponseError::ClusterAuthorizationFailed, error.message),
@@ -41,7 +41,7 @@ fn denied(error: ApiError) -> Refused {
     }
 }
 
-/// The grants that the client sees, and what they are as ACLs.
+/// Lists the grants that the client can see, each with its equivalent ACLs.
 async fn granted<C: Caller>(caller: &C, tenant: &str) -> Result<Vec<(v1::Grant, Vec<Acl>)>, Refused> {
     let (mut all, mut page_token) = (Vec::new(), String::new());
     loop {
@@ -59,7 +59,7 @@ async fn granted<C: Caller>(caller: &C, tenant: &str) -> Result<Vec<(v1::Grant, 
     }
 }
 
-/// Answers DescribeAcls.
+/// Handles DescribeAcls.
 pub(crate) async fn describe_acls<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -87,7 +87,7 @@ async fn describe<C: Caller>(
             .with_operation(acl.operation)
             .with_permission_type(Acl::PERMISSION);
         let of = resources.entry((acl.resource_type, acl.pattern_type, acl.name)).or_default();
-        // Two grants may say the same, as for two groups of a topic.
+        // Two grants can yield the same ACL, for example for two groups of one topic.
         if !of.contains(&told) {
             of.push(told);
         }
@@ -102,7 +102,7 @@ async fn describe<C: Caller>(
     Ok(DescribeAclsResponse::default().with_error_message(None).with_resources(resources.collect()))
 }
 
-/// Answers CreateAcls.
+/// Handles CreateAcls.
 pub(crate) async fn create_acls<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -149,14 +149,14 @@ async fn create<C: Caller>(
     Ok(())
 }
 
-/// Answers DeleteAcls.
+/// Handles DeleteAcls.
 pub(crate) async fn delete_acls<C: Caller>(
     session: &Session<C>,
     _version: i16,
     request: DeleteAclsRequest,
 ) -> DeleteAclsResponse {
     let mut results = Vec::with_capacity(request.filters.len());
-    // One after the other: what one filter has taken away, the next one does not find.
+    // Apply the filters sequentially, so that a filter does not match ACLs that an earlier one deleted.
     for filter in &request.filters {
         results.push(match delete(session.caller(), filter).await {
             Ok(acls) => DeleteAclsFilterResult::default().with_error_message(None).with_matching_acls(acls),
@@ -168,7 +168,7 @@ pub(crate) async fn delete_acls<C: Caller>(
     DeleteAclsResponse::default().with_filter_results(results)
 }
 
-/// Takes away the grants of which an ACL is meant, and tells all ACLs that go with them.
+/// Deletes every grant that has an ACL matching the filter, and returns all ACLs of those grants.
 async fn delete<C: Caller>(
     caller: &C,
     filter: &DeleteAclsFilter,
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
     use crate::fake::FakeBus;
 
-    /// A bus that keeps grants.
+    /// Creates a fake backend that stores grants.
     fn bus() -> (FakeBus, Arc<Mutex<Vec<v1::Grant>>>) {
         let (bus, grants) = (FakeBus::default(), Arc::new(Mutex::new(Vec::new())));
         bus.on(|_: v1::WhoAmIRequest| {
@@ -225,7 +225,7 @@ mod tests {
             Ok(v1::CreateGrantResponse { created: true })
         });
         let kept = grants.clone();
-        // A page has one.
+        // Return one grant per page.
         bus.on(move |request: v1::ListGrantsRequest| {
             let (kept, at) = (kept.lock(), request.page_token.parse::<usize>().unwrap_or_default());
             let next_page_token = if at + 1 < kept.len() { (at + 1).to_string() } else { String::new() };

@@ -1,7 +1,7 @@
-//! Makes, grows and deletes topics, and drops their beginnings: CreateTopics, CreatePartitions, DeleteTopics, DeleteRecords.
+//! Handles CreateTopics, CreatePartitions, DeleteTopics and DeleteRecords.
 //!
-//! All of that counts in every region, as a stream is one everywhere. On which nodes a partition lies is the region's business: an assignment
-//! is checked and says how many partitions there are, no more.
+//! Changes apply in every region, because streams are cluster-wide. Each region places partitions itself, so a replica
+//! assignment is only validated and used for its partition count.
 
 use std::collections::HashSet;
 
@@ -36,17 +36,17 @@ use super::{Refused, at_once, find};
 use crate::session::Session;
 use crate::{Caller, Extent, World};
 
-/// Asks DeleteRecords for all that is there.
+/// The DeleteRecords offset that deletes all records.
 const ALL: i64 = -1;
-/// How long a request that names no timeout waits for nodes to hear of a change.
+/// Time to wait for a change to reach the nodes, if the request has no timeout.
 const PATIENCE_MS: u64 = 2000;
 
-/// How long a request waits for nodes to hear of a change.
+/// Converts a request's timeout to the time to wait for a change to reach the nodes. Negative values become 0.
 fn patience(timeout_ms: i32) -> u64 {
     u64::try_from(timeout_ms).unwrap_or_default()
 }
 
-/// Answers CreateTopics.
+/// Handles CreateTopics.
 pub(crate) async fn create_topics<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -69,7 +69,7 @@ async fn create_all<C: Caller>(caller: &C, request: CreateTopicsRequest) -> Crea
     CreateTopicsResponse::default().with_topics(told.collect())
 }
 
-/// Makes a topic as nobody has configured it. It may be there already.
+/// Creates a topic with default settings. Succeeds if the topic already exists.
 pub(super) async fn create_plain<C: Caller>(caller: &C, name: TopicName) -> Result<(), ResponseError> {
     let asked = CreatableTopic::default().with_name(name).with_num_partitions(-1).with_replication_factor(-1);
     match create(caller, &asked, Some(PATIENCE_MS)).await {
@@ -78,7 +78,7 @@ pub(super) async fn create_plain<C: Caller>(caller: &C, name: TopicName) -> Resu
     }
 }
 
-/// Without a timeout it only says whether it could.
+/// Creates a topic, or only validates the request if `timeout_ms` is `None`.
 async fn create<C: Caller>(
     caller: &C,
     asked: &CreatableTopic,
@@ -126,7 +126,7 @@ fn is_there(name: &str) -> Refused {
     Refused::new(ResponseError::TopicAlreadyExists, format!("topic {name} already exists"))
 }
 
-/// The settings of the stream that somebody wants as a topic.
+/// Converts a topic creation request to stream settings.
 fn wanted(asked: &CreatableTopic, world: &World) -> Result<v1::StreamSettings, Refused> {
     let partitions = match (asked.num_partitions, asked.replication_factor) {
         (-1, -1) if !asked.assignments.is_empty() => {
@@ -161,7 +161,7 @@ fn wanted(asked: &CreatableTopic, world: &World) -> Result<v1::StreamSettings, R
     Ok(settings)
 }
 
-/// A number of partitions that a stream can have.
+/// Validates a partition count.
 fn count(partitions: i32) -> Result<u32, Refused> {
     let count = u32::try_from(partitions).ok().filter(|count| (1..=limits::PARTITIONS).contains(count));
     count.ok_or_else(|| {
@@ -170,7 +170,7 @@ fn count(partitions: i32) -> Result<u32, Refused> {
     })
 }
 
-/// Refuses an assignment to nodes that there are not.
+/// Rejects an assignment that is empty, or names an unknown or duplicate broker.
 fn check_nodes(assigned: &[BrokerId], world: &World) -> Result<(), Refused> {
     let refused = |message: String| Err(Refused::new(ResponseError::InvalidReplicaAssignment, message));
     let mut seen = HashSet::new();
@@ -185,7 +185,7 @@ fn check_nodes(assigned: &[BrokerId], world: &World) -> Result<(), Refused> {
     if assigned.is_empty() { refused("a partition is not assigned to any broker".to_owned()) } else { Ok(()) }
 }
 
-/// Answers CreatePartitions.
+/// Handles CreatePartitions.
 pub(crate) async fn create_partitions<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -241,7 +241,7 @@ async fn grow<C: Caller>(caller: &C, asked: &CreatePartitionsTopic, is_trial: bo
     stream_rows::update(caller, stream, settings).await.map_err(Refused::from)
 }
 
-/// Answers DeleteTopics.
+/// Handles DeleteTopics.
 pub(crate) async fn delete_topics<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -252,7 +252,7 @@ pub(crate) async fn delete_topics<C: Caller>(
 
 async fn delete_all<C: Caller>(caller: &C, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let timeout_ms = patience(request.timeout_ms);
-    // Until version 5 they were named by names alone.
+    // Up to version 5, topics are identified by name only.
     let named = request.topic_names.into_iter().map(|name| DeleteTopicState::default().with_name(Some(name)));
     let all: Vec<DeleteTopicState> = request.topics.into_iter().chain(named).collect();
     let deleted = at_once(all.iter().map(|topic| delete(caller, topic, timeout_ms)).collect()).await;
@@ -286,14 +286,14 @@ async fn delete<C: Caller>(caller: &C, asked: &DeleteTopicState, timeout_ms: u64
     let request = v1::DeleteStreamRequest {
         stream: Some(named(stream.name.as_str())),
         timeout_ms,
-        // Not one that was made under its name since.
+        // The id protects a stream that has since been recreated under the same name.
         stream_id: stream.id.0,
     };
     caller.call(request).await?;
     Ok(topic)
 }
 
-/// Answers DeleteRecords.
+/// Handles DeleteRecords.
 pub(crate) async fn delete_records<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -317,7 +317,7 @@ async fn trim_all<C: Caller>(caller: &C, request: DeleteRecordsRequest) -> Delet
     DeleteRecordsResponse::default().with_topics(told.collect())
 }
 
-/// Where each partition begins then.
+/// Deletes records and returns each partition's new low watermark.
 async fn trim<C: Caller>(
     caller: &C,
     asked: &DeleteRecordsTopic,

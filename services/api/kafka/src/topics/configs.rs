@@ -1,4 +1,4 @@
-//! What topics, share groups and nodes are configured to: DescribeConfigs, AlterConfigs, IncrementalAlterConfigs.
+//! Handles DescribeConfigs, AlterConfigs and IncrementalAlterConfigs for topics, share groups and brokers.
 
 use std::collections::HashSet;
 
@@ -22,16 +22,16 @@ use super::{Refused, at_once, find, group_configs, stream_rows};
 use crate::Caller;
 use crate::session::Session;
 
-/// What can be configured, by Kafka's numbers (`ConfigResource.Type`).
+/// Resource types (Kafka's `ConfigResource.Type`).
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 const GROUP: i8 = 32;
-/// Where a value comes from (`ConfigSource`).
+/// Sources of a value (Kafka's `ConfigSource`).
 const OF_TOPIC: i8 = 1;
 const DEFAULT: i8 = 5;
 const OF_GROUP: i8 = 8;
 
-/// Answers DescribeConfigs.
+/// Handles DescribeConfigs.
 pub(crate) async fn describe_configs<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -54,7 +54,7 @@ async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) ->
                 return result.with_error_code(refused.code()).with_error_message(refused.text());
             }
         };
-        // An empty list of keys asks for all of them, as none does.
+        // An empty key list requests all keys, as a null list does.
         let keys = asked.configuration_keys.filter(|keys| !keys.is_empty());
         let is_asked =
             |one: &Told| keys.as_ref().is_none_or(|keys| keys.iter().any(|key| **key == *one.name));
@@ -68,7 +68,7 @@ async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) ->
     DescribeConfigsResponse::default().with_results(results.collect())
 }
 
-/// Where a value comes from, as answers say it.
+/// Returns the `ConfigSource` of a topic's configuration value.
 pub(super) const fn source_of(told: &Told) -> i8 {
     if told.is_set { OF_TOPIC } else { DEFAULT }
 }
@@ -90,7 +90,7 @@ fn entry(told: Told, set_in: i8, with_synonyms: bool) -> DescribeConfigsResource
         .with_config_type(told.kind as i8)
 }
 
-/// What there is, and whether it cannot be changed.
+/// Returns a resource's configuration, and whether it is read-only.
 async fn look<C: Caller>(caller: &C, asked: &DescribeConfigsResource) -> Result<(Vec<Told>, bool), Refused> {
     let world = caller.world();
     let named = asked.resource_name.as_str();
@@ -104,7 +104,7 @@ async fn look<C: Caller>(caller: &C, asked: &DescribeConfigsResource) -> Result<
             Ok((settings::told(&settings, copies(&world)), !topic.is_own()))
         }
         GROUP => Ok((group_configs::told(caller, named).await?, false)),
-        // What somebody has set for all nodes at once: nothing.
+        // An empty name requests the dynamic defaults for all brokers, of which there are none.
         BROKER if named.is_empty() => Ok((Vec::new(), true)),
         BROKER if world.brokers.iter().any(|broker| broker_id(broker.node).to_string() == named) => {
             Ok((settings::of_nodes(copies(&world), &world), true))
@@ -119,17 +119,17 @@ async fn look<C: Caller>(caller: &C, asked: &DescribeConfigsResource) -> Result<
     }
 }
 
-/// A topic that is to be configured otherwise.
+/// The requested changes to one resource's configuration.
 struct Asked {
     resource_type: i8,
     name: StrBytes,
-    /// What is not named is no longer set.
+    /// Whether keys that are not listed revert to their defaults.
     is_whole: bool,
-    /// Names, operations and values.
+    /// The key, operation and value of each change.
     changes: Vec<(StrBytes, i8, Option<StrBytes>)>,
 }
 
-/// Answers AlterConfigs.
+/// Handles AlterConfigs.
 pub(crate) async fn alter_configs<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -152,7 +152,7 @@ pub(crate) async fn alter_configs<C: Caller>(
     AlterConfigsResponse::default().with_responses(responses.collect())
 }
 
-/// Answers IncrementalAlterConfigs.
+/// Handles IncrementalAlterConfigs.
 pub(crate) async fn incremental_alter_configs<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -179,7 +179,7 @@ pub(crate) async fn incremental_alter_configs<C: Caller>(
     IncrementalAlterConfigsResponse::default().with_responses(responses.collect())
 }
 
-/// Each with its error and what is said of it.
+/// Applies the alterations, and returns each with its error code and message.
 async fn alter_all<C: Caller>(
     caller: &C,
     all: Vec<Asked>,
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
     use crate::fake::FakeBus;
 
-    /// A bus whose stream `orders` is kept for a minute, and takes no other update than to two.
+    /// Creates a backend whose stream `orders` has a retention of one minute and accepts only an update to two minutes.
     fn bus() -> FakeBus {
         let bus = FakeBus::default();
         bus.stream("orders", 2);
@@ -302,7 +302,7 @@ mod tests {
         let all = vec![
             asked(TOPIC, "orders", false, "retention.ms", "120000"),
             asked(TOPIC, "orders", true, "retention.ms", "120000"),
-            // As it was.
+            // The value is unchanged, so no update is sent.
             asked(TOPIC, "orders", true, "retention.ms", "60000"),
             asked(TOPIC, "orders", false, "retention.s", "1"),
             asked(TOPIC, "eu.orders", false, "retention.ms", "120000"),

@@ -1,18 +1,18 @@
-//! Kafka's ACLs, said of the bus's grants. Pure.
+//! Converts between Kafka ACLs and native grants.
 //!
-//! | an ACL on a topic for | gives the role |
+//! | Topic ACL | Role |
 //! | --- | --- |
 //! | DESCRIBE | viewer |
 //! | WRITE | publisher |
-//! | READ | consumer, with all groups of the stream |
-//! | READ, beside READ on a group | consumer of that group alone |
+//! | READ | consumer, for all groups of the stream |
+//! | READ, together with READ on a group | consumer, for that group only |
 //! | ALL | developer |
 //!
-//! The last but one is for admin clients that ask for both at once. `kafka-acls --consumer` asks for the topic and for the group by themselves: with it
-//! only all groups (`*`) can be allowed, which says no more than READ on the topic.
+//! A topic and a group are paired only if one request has both ACLs. `kafka-acls --consumer` sends them separately, so
+//! it can allow only all groups (`*`), which READ on the topic already implies.
 //!
-//! Nothing can be denied, as nobody may do what no grant allows. Other roles, those on the whole cluster among them, are neither shown nor taken
-//! away by way of ACLs.
+//! DENY is unsupported, because anything not granted is denied. Other roles, including cluster-wide ones, cannot be
+//! listed or revoked through ACLs.
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::DescribeAclsRequest;
@@ -24,24 +24,24 @@ use super::Refused;
 use super::operations::{ALL, ANY, CREATE, DESCRIBE, IDEMPOTENT_WRITE, READ, WRITE};
 use crate::group_ids;
 
-/// What an ACL is for (`ResourceType`).
+/// Resource types (Kafka's `ResourceType`).
 pub(super) const TOPIC: i8 = 2;
 const GROUP: i8 = 3;
 const CLUSTER: i8 = 4;
-/// How its name is meant (`PatternType`).
+/// Name pattern types (Kafka's `PatternType`).
 const MATCH: i8 = 2;
 const LITERAL: i8 = 3;
 const PREFIXED: i8 = 4;
-/// Whether it allows (`AclPermissionType`).
+/// The only supported `AclPermissionType`.
 const ALLOW: i8 = 3;
 
-/// All topics, groups or addresses.
+/// Matches all topics, groups or hosts.
 const EVERY: &str = "*";
 
 const ROLES: [(&str, i8); 4] =
     [("viewer", DESCRIBE), ("publisher", WRITE), ("consumer", READ), ("developer", ALL)];
 
-/// An ACL that allows something, from wherever.
+/// An ALLOW ACL that applies to all hosts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Acl {
     pub resource_type: i8,
@@ -52,13 +52,13 @@ pub(super) struct Acl {
 }
 
 impl Acl {
-    /// For all addresses.
+    /// Every ACL applies to all hosts.
     pub const HOST: &'static str = EVERY;
-    /// It allows.
+    /// Every ACL is an ALLOW.
     pub const PERMISSION: i8 = ALLOW;
 }
 
-/// Whom Kafka calls `User:ada` is `user:ada` here. Services are `service:billing` there, too.
+/// Converts Kafka's `User:ada` to `user:ada`. Service principals such as `service:billing` have the same form in both.
 fn principal_of(theirs: &str) -> String {
     match theirs.strip_prefix("User:") {
         Some(user) if user.starts_with("service:") => user.to_owned(),
@@ -71,7 +71,7 @@ fn theirs_of(principal: &str) -> String {
     principal.strip_prefix("user:").map_or_else(|| principal.to_owned(), |user| format!("User:{user}"))
 }
 
-/// What a grant is as ACLs; nothing where Kafka has no word for it.
+/// Returns the ACLs that are equivalent to a grant, or none if Kafka cannot express it.
 pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
     let operation = ROLES.iter().find(|(role, _)| *role == grant.role).map(|(_, operation)| *operation);
     let within = grant.resource.strip_prefix(tenant).and_then(|resource| resource.strip_prefix('/'));
@@ -85,7 +85,7 @@ pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
     };
     match (within.split_once('@'), within.strip_suffix('*')) {
         (Some((stream, group)), _) => {
-            // A group that is called `*` must not pass for all.
+            // A group that is named `*` must not appear as the wildcard.
             let id = group_ids::id_of(group);
             vec![
                 acl(TOPIC, LITERAL, stream),
@@ -97,7 +97,7 @@ pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
     }
 }
 
-/// Which ACLs are meant.
+/// The ACL filter of a DescribeAcls or DeleteAcls request.
 #[derive(Clone, Debug)]
 pub(super) struct Filter {
     resource_type: i8,
@@ -130,11 +130,10 @@ filter_of!(DescribeAclsRequest);
 filter_of!(DeleteAclsFilter);
 
 impl Filter {
-    /// Whether an ACL is meant.
     pub(super) fn takes(&self, acl: &Acl) -> bool {
         let is = |asked: i8, own: i8| asked == ANY || asked == own;
         let is_named = |name: &String| match (self.pattern_type, acl.pattern_type) {
-            // All that would count for something of that name.
+            // MATCH selects every ACL that would apply to a resource with this name.
             (MATCH, PREFIXED) => name.starts_with(&acl.name),
             (MATCH, _) => *name == acl.name || acl.name == EVERY,
             _ => *name == acl.name,
@@ -149,10 +148,10 @@ impl Filter {
     }
 }
 
-/// What is to be granted for an ACL. Some say something only together with others of their request.
+/// Returns the grants for an ACL. The result can depend on the other ACLs in the request.
 ///
 /// # Errors
-/// Why it cannot be said here, and what to do instead.
+/// If grants cannot express the ACL. The message suggests an alternative.
 pub(super) fn grants_for(
     acl: &AclCreation,
     all: &[AclCreation],
@@ -181,10 +180,10 @@ pub(super) fn grants_for(
         (TOPIC, CREATE)
             if beside(TOPIC, WRITE).iter().any(|other| other.resource_name == acl.resource_name) =>
         {
-            // `kafka-acls --producer` asks for it, for brokers that make a topic once somebody writes to it.
+            // `kafka-acls --producer` adds CREATE, for brokers that create a topic on the first write.
             return Ok(Vec::new());
         }
-        // Everybody may, who may write at all.
+        // Every principal that can write can also write idempotently.
         (CLUSTER, IDEMPOTENT_WRITE) => return Ok(Vec::new()),
         (TOPIC | GROUP, _) if reads && !can_be_paired(&topics, &groups) => {
             return refused(
@@ -193,7 +192,7 @@ pub(super) fn grants_for(
             );
         }
         (TOPIC, _) => {}
-        // It is granted with the topics, and every group with any topic.
+        // A specific group is granted together with its topics, and the wildcard group is implied by any topic.
         (GROUP, READ | DESCRIBE) if !topics.is_empty() || is_every(acl) => return Ok(Vec::new()),
         (GROUP, _) => {
             return refused(
@@ -245,7 +244,7 @@ fn is_every(acl: &AclCreation) -> bool {
     acl.resource_pattern_type == LITERAL && &*acl.resource_name == EVERY
 }
 
-/// Whether a grant can say that these groups may read these topics, and no others.
+/// Whether grants can allow exactly these groups to read exactly these topics.
 fn can_be_paired(topics: &[&AclCreation], groups: &[&AclCreation]) -> bool {
     let is_one = |acl: &&AclCreation| acl.resource_pattern_type == LITERAL && !is_every(acl);
     groups.is_empty() || groups.iter().any(|group| is_every(group)) || topics.iter().chain(groups).all(is_one)
@@ -268,7 +267,7 @@ mod tests {
             .with_permission_type(ALLOW)
     }
 
-    /// Role and resource of all grants for a request.
+    /// Returns the role and resource of the grants for each ACL of a request.
     fn granted(all: &[AclCreation]) -> Vec<Result<Vec<String>, i16>> {
         let grants = all.iter().map(|acl| grants_for(acl, all, "shop"));
         let told = |grant: v1::Grant| {

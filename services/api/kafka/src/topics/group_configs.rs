@@ -1,4 +1,4 @@
-//! A share group's configuration as Kafka has it, and the settings of its queues.
+//! Maps a share group's Kafka configuration to the settings of its queues.
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::protocol::StrBytes;
@@ -18,12 +18,12 @@ const TRIES: &str = "share.delivery.count.limit";
 const ISOLATION: &str = "share.isolation.level";
 /// The permission to change a queue.
 const CONSUME: &str = "consume";
-/// Where new queues begin.
+/// The only supported offset reset policy for new queues.
 const EARLIEST: &str = "earliest";
-/// How queues read.
+/// The only isolation level that queues support.
 const COMMITTED: &str = "read_committed";
 
-/// What a group is configured to. Of several queues the first one says it.
+/// Returns a share group's configuration. If the group has several queues, the values come from the first.
 pub(super) async fn told<C: Caller>(caller: &C, id: &str) -> Result<Vec<Told>, Refused> {
     let name = group_ids::name_of(id)?;
     let queue = match settings_of_queues(caller, name.as_str()).await?.into_iter().next() {
@@ -57,7 +57,8 @@ pub(super) async fn told<C: Caller>(caller: &C, id: &str) -> Result<Vec<Told>, R
     Ok(told.collect())
 }
 
-/// Configures a group, by names, operations and values. `is_whole`: what is not named is no longer set.
+/// Applies `(key, operation, value)` changes to a share group. With `replace_all`, keys that are not listed revert to
+/// their defaults.
 pub(super) async fn alter<C: Caller>(
     caller: &C,
     id: &str,
@@ -122,7 +123,7 @@ pub(super) async fn alter<C: Caller>(
     change_queues(caller, name.as_str(), queues).await.map_err(Refused::of_settings)
 }
 
-/// What is to change; 0: to what is usual.
+/// Changes to queue settings. `None` keeps a value, and 0 restores its default.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Wanted {
     lease_ms: Option<u32>,

@@ -1,6 +1,7 @@
-//! DescribeLogDirs: the sizes of partitions, which Kafka UIs show.
+//! Handles DescribeLogDirs, which Kafka UIs use to show partition sizes.
 //!
-//! Each node reports one log directory with the partitions that Metadata places on it. Must never list a topic that the client may not see.
+//! Each node reports one log directory with the partitions that Metadata places on it. Topics that the client may not
+//! see are never listed.
 
 use std::collections::HashSet;
 
@@ -17,10 +18,10 @@ use super::places::{broker_id, nodes_of};
 use crate::session::Session;
 use crate::{Caller, World};
 
-/// The directory's name. A node has one volume, and its real path is not for tenants to see.
+/// The reported directory name. A node has one volume, and its real path is hidden from tenants.
 const LOG_DIR: &str = "/meridian";
 
-/// Answers DescribeLogDirs.
+/// Handles DescribeLogDirs.
 pub(crate) async fn describe_log_dirs<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -54,7 +55,8 @@ async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> Des
     DescribeLogDirsResponse::default().with_results(vec![dir.with_topics(topics)])
 }
 
-/// Partitions that are unavailable are left out, as Kafka leaves out those that are offline.
+/// Returns the sizes of a topic's partitions on this node. Unavailable partitions are omitted, as offline ones are in
+/// Kafka.
 async fn sizes<C: Caller>(
     caller: &C,
     world: &World,

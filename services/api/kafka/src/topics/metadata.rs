@@ -1,5 +1,5 @@
-//! Tells clients which nodes and topics there are, and whom to ask for a partition: Metadata, DescribeCluster, DescribeTopicPartitions,
-//! ListPartitionReassignments.
+//! Handles Metadata, DescribeCluster, DescribeTopicPartitions and ListPartitionReassignments, which report brokers,
+//! topics and partition leaders.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -27,14 +27,13 @@ use super::{admin, at_once, find, names};
 use crate::session::Session;
 use crate::{Caller, World, refusals};
 
-/// The most partitions in an answer to DescribeTopicPartitions, which clients ask for page by page.
+/// Maximum number of partitions in one page of DescribeTopicPartitions.
 const PARTITIONS: i32 = 2000;
-/// What DescribeCluster may be asked for: nodes that hold topics.
+/// The DescribeCluster endpoint type for brokers, the only one supported.
 const BROKERS: i8 = 1;
-/// There is no such node.
 const NOBODY: BrokerId = BrokerId(-1);
 
-/// Answers Metadata.
+/// Handles Metadata.
 pub(crate) async fn metadata<C: Caller>(
     session: &Session<C>,
     version: i16,
@@ -46,7 +45,8 @@ pub(crate) async fn metadata<C: Caller>(
 async fn tell<C: Caller>(caller: &C, version: i16, request: MetadataRequest) -> MetadataResponse {
     let world = caller.world();
     let rights = Rights::of(caller, request.include_topic_authorized_operations).await;
-    // In version 0 an empty list means all. Later that is null, and an empty one asks for the nodes alone.
+    // In version 0, an empty list requests all topics. In later versions null does, and an empty list requests only
+    // the brokers.
     let is_all = request.topics.as_ref().is_none_or(|topics| version == 0 && topics.is_empty());
     let mut topics = Vec::new();
     if is_all {
@@ -78,7 +78,7 @@ async fn tell<C: Caller>(caller: &C, version: i16, request: MetadataRequest) -> 
         .with_cluster_authorized_operations(rights)
 }
 
-/// Finds a topic, or `creates` one that is not there.
+/// Looks up a topic, and creates it if it is missing and `auto_create` is set.
 async fn bring<C: Caller>(
     caller: &C,
     asked: &MetadataRequestTopic,
@@ -87,8 +87,8 @@ async fn bring<C: Caller>(
 ) -> Result<Topic, ResponseError> {
     let found = look_up(caller, asked);
     let is_missing = matches!(found, Err(ResponseError::UnknownTopicOrPartition));
-    // Who reads `eu.orders` before there is a stream `orders` does not want one of that name, which would hide eu's part for good. And what
-    // Kafka keeps for itself, as `__transaction_state`, would never have what its readers look for.
+    // Never auto-create a name such as `eu.orders`: it would permanently hide eu's part of a later stream `orders`.
+    // Kafka's internal topics, such as `__transaction_state`, would never contain what their readers expect.
     let is_reserved = |name: &TopicName| {
         let first = name.split_once('.').map(|(first, _)| first);
         name.starts_with("__") || world.regions.iter().any(|region| Some(region.as_str()) == first)
@@ -96,7 +96,7 @@ async fn bring<C: Caller>(
     let Some(name) = asked.name.clone().filter(|name| creates && is_missing && !is_reserved(name)) else {
         return found;
     };
-    // This fails at once while the catalog has no leader, whereas a proposal would wait for one.
+    // This lookup fails immediately if the catalog has no leader, whereas a proposal would wait for one.
     match find::by_name(caller, &name).await {
         Err(error) if error.reason == Reason::StreamNotFound => {}
         found => return found.map_err(|error| lookup_error(&error)),
@@ -108,7 +108,8 @@ async fn bring<C: Caller>(
     }
 }
 
-/// Uses local state only, as a Kafka broker does: later requests on the connection wait for this answer.
+/// Looks up a topic in local state only, as a Kafka broker does, because later requests on the connection wait for this
+/// response.
 fn look_up<C: Caller>(caller: &C, asked: &MetadataRequestTopic) -> Result<Topic, ResponseError> {
     if !asked.topic_id.is_nil() {
         return find::by_id(caller, asked.topic_id).ok_or(ResponseError::UnknownTopicId);
@@ -137,7 +138,7 @@ fn topic_name(name: &str) -> TopicName {
     TopicName(StrBytes::from_string(name.to_owned()))
 }
 
-/// The error of a partition for which there is nobody to ask, and whom to ask.
+/// Returns a partition's error code and leader: the first node, or LEADER_NOT_AVAILABLE if there is none.
 fn led(nodes: &[BrokerId]) -> (i16, BrokerId) {
     match nodes.first() {
         Some(leader) => (0, *leader),
@@ -164,7 +165,7 @@ fn told(topic: &Topic, world: &World) -> MetadataResponseTopic {
         .with_partitions(partitions.collect())
 }
 
-/// Answers DescribeCluster.
+/// Handles DescribeCluster.
 pub(crate) async fn describe_cluster<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -194,7 +195,8 @@ pub(crate) async fn describe_cluster<C: Caller>(
         .with_cluster_authorized_operations(rights)
 }
 
-/// Answers ListPartitionReassignments, which tools ask beside a topic's description. Nobody can begin one here.
+/// Handles ListPartitionReassignments, which tools send when they describe a topic. The list is always empty, because
+/// clients cannot start reassignments.
 pub(crate) async fn list_partition_reassignments<C: Caller>(
     _session: &Session<C>,
     _version: i16,
@@ -203,7 +205,7 @@ pub(crate) async fn list_partition_reassignments<C: Caller>(
     ListPartitionReassignmentsResponse::default().with_error_message(None)
 }
 
-/// Answers DescribeTopicPartitions.
+/// Handles DescribeTopicPartitions.
 pub(crate) async fn describe_topic_partitions<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -257,7 +259,7 @@ async fn page<C: Caller>(
     answer
 }
 
-/// Where the next page begins.
+/// Builds the cursor at which the next page starts.
 fn cursor(name: &str, partition: u32) -> Cursor {
     Cursor::default().with_topic_name(topic_name(name)).with_partition_index(partition.cast_signed())
 }
@@ -272,7 +274,7 @@ fn described(topic: &Topic, partition: u32, world: &World) -> DescribeTopicParti
         .with_leader_epoch(topic.epoch())
         .with_isr_nodes(nodes.clone())
         .with_replica_nodes(nodes)
-        // None by default, with which Java's clients fail.
+        // These lists default to null, which makes the Java client fail.
         .with_eligible_leader_replicas(Some(Vec::new()))
         .with_last_known_elr(Some(Vec::new()))
 }

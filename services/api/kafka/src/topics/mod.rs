@@ -1,7 +1,7 @@
-//! Topics: where they are, how far they go, and what an admin client does to them.
+//! Handlers for topic metadata, offsets and administration.
 //!
-//! Flows in: requests of clients that were let in. Flows out: answers in the version that was asked for. What a topic's settings, offsets and
-//! ACLs mean on the bus is decided in pure modules (`settings`, `times`, `grants`); whether the client may do it, by the bus.
+//! The modules `settings`, `time_search` and `grants` translate settings, offsets and ACLs without I/O. The backend
+//! authorizes each operation.
 
 use futures::{StreamExt as _, stream};
 use kafka_protocol::ResponseError;
@@ -30,15 +30,15 @@ mod times;
 
 pub use settings::topic_rules;
 
-/// So many things of a request are looked after at once.
+/// Maximum number of items of one request that are processed concurrently.
 const AT_ONCE: usize = 16;
 
-/// What comes of all, in their order.
+/// Runs up to `MAX_CONCURRENCY` futures at a time and returns their outputs in order.
 fn at_once<F: Future>(all: Vec<F>) -> impl Future<Output = Vec<F::Output>> {
     stream::iter(all).buffered(AT_ONCE).collect()
 }
 
-/// Why something is refused, as Kafka's clients hear it.
+/// A Kafka error with a message for the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Refused {
     error: ResponseError,
@@ -50,7 +50,7 @@ impl Refused {
         Self { error, message: message.into() }
     }
 
-    /// The same for changing what another region writes, or the internal topic.
+    /// Creates the error for an attempt to modify another region's topic or the internal topic.
     fn elsewhere(topic: &names::Topic, advice: &str) -> Self {
         if topic.is_internal() {
             return Self::new(ResponseError::TopicAuthorizationFailed, internal::ONLY_READ);
@@ -63,7 +63,7 @@ impl Refused {
         Self::new(ResponseError::TopicAuthorizationFailed, message)
     }
 
-    /// Why a stream cannot have the settings that a topic's configuration comes to.
+    /// Converts an error from applying a topic configuration to a stream's settings.
     fn of_settings(error: ApiError) -> Self {
         match error.reason {
             Reason::InvalidArgument => Self::new(ResponseError::InvalidConfig, error.message),
@@ -75,7 +75,8 @@ impl Refused {
         self.error.code()
     }
 
-    /// The same where a change was asked of the controller. There clients know no other "not now" than that it is elsewhere.
+    /// Returns the error code for a controller request, where NOT_CONTROLLER is the only transient error that clients
+    /// retry.
     fn code_of_change(&self) -> i16 {
         match self.error {
             ResponseError::NotLeaderOrFollower => ResponseError::NotController.code(),

@@ -1,4 +1,4 @@
-//! Where a partition begins and ends, and where it is at a time: ListOffsets, OffsetForLeaderEpoch.
+//! Handles ListOffsets and OffsetForLeaderEpoch, which find a partition's start, end, or offset at a given time.
 
 use std::collections::{HashMap, HashSet};
 
@@ -25,20 +25,20 @@ use crate::gap_notices::GapNotices;
 use crate::session::Session;
 use crate::{Caller, Extent, refusals};
 
-/// Times that ask for something else than a time.
+/// Special timestamp values in ListOffsets requests.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const LATEST_TIME: i64 = -3;
 const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
-/// The isolation level of those for whom a partition ends where a transaction is open.
+/// The isolation level at which a partition ends at the first open transaction.
 const READ_COMMITTED: i8 = 1;
-/// The first version whose answers have the leader's epoch.
+/// First ListOffsets version whose response has the leader epoch.
 const WITH_EPOCH: i16 = 4;
-/// By so many milliseconds the clock of whoever publishes may be ahead of the node's that takes it.
+/// How far a producer's clock may be ahead of the receiving node's.
 const AHEAD: i64 = 1000;
 
-/// Answers ListOffsets.
+/// Handles ListOffsets.
 pub(crate) async fn list_offsets<C: Caller>(
     session: &Session<C>,
     version: i16,
@@ -86,7 +86,7 @@ async fn look<C: Caller>(
     (version, only_stable): (i16, bool),
     asked: &ListOffsetsTopic,
 ) -> Result<Vec<ListOffsetsPartitionResponse>, ResponseError> {
-    // Searches begin at the earliest of all times that are asked for: they find their way from there.
+    // All searches start from the earliest requested timestamp and read forward.
     let earliest = asked.partitions.iter().map(|one| one.timestamp).filter(|time| *time >= 0).min();
     let since = earliest.map(|time| Timestamp(time.saturating_sub(AHEAD).max(0).cast_unsigned()));
     let (topic, mut extents) =
@@ -98,7 +98,7 @@ async fn look<C: Caller>(
     }
     let (mut seen, mut lookups) = (HashSet::new(), Vec::new());
     for one in &asked.partitions {
-        // As Kafka does, which answers a partition once.
+        // As in Kafka, a duplicate partition is an error.
         let extent = match seen.insert(one.partition_index) {
             true => extent_for(&topic, one, &extents),
             false => Err(ResponseError::InvalidRequest),
@@ -117,7 +117,7 @@ async fn look<C: Caller>(
     Ok(told.collect())
 }
 
-/// A topic, and what there is of its stream.
+/// Looks up a topic and the extents of its stream's lanes.
 async fn known<C: Caller>(
     caller: &C,
     name: &str,
@@ -128,7 +128,7 @@ async fn known<C: Caller>(
     Ok((topic, extents))
 }
 
-/// What there is of a stream's lanes.
+/// The extents of a stream, by lane.
 pub(super) type Extents = HashMap<Lane, Extent>;
 
 pub(super) fn by_lane(extents: Vec<Extent>) -> Extents {
@@ -144,14 +144,14 @@ fn extent_for(
     topic.fenced(asked.current_leader_epoch).map_or_else(|| extent_of(lane, extents), Err)
 }
 
-/// For a client that resets its offset at a gap, the partition begins after that gap.
+/// Moves the extent's start past a gap that was reported to the client, so that its offset reset skips the gap.
 fn after_reported_gap(extent: Extent, notices: &GapNotices) -> Extent {
     let Some(resume) = notices.take(extent.lane) else { return extent };
     let start = extent.start.max(resume.min(extent.end));
     Extent { start, at: extent.at.map(|at| at.max(start)), ..extent }
 }
 
-/// The offset and the timestamp that answer a lookup; -1 for none.
+/// Returns the offset and timestamp for a lookup, with -1 for a missing value.
 async fn locate<C: Caller>(
     caller: &C,
     extent: Result<Extent, ResponseError>,
@@ -162,7 +162,7 @@ async fn locate<C: Caller>(
         LATEST => return Ok((extent.end.0.cast_signed(), -1)),
         EARLIEST | EARLIEST_LOCAL => return Ok((extent.start.0.cast_signed(), -1)),
         LATEST_TIME => time_lookup::highest(caller, extent).await?,
-        // All that is kept is on the nodes.
+        // There is no tiered storage.
         LATEST_TIERED => None,
         0.. => time_lookup::first_since(caller, extent, time).await?,
         _ => return Err(ResponseError::UnsupportedVersion),
@@ -171,12 +171,12 @@ async fn locate<C: Caller>(
     Ok(found.map_or((-1, -1), |found| (found.offset.max(extent.start).0.cast_signed(), found.timestamp)))
 }
 
-/// What there is of a lane. Where nobody in reach has it, the client asks again.
+/// Returns a lane's extent, or a retriable error if no reachable node has the lane.
 pub(super) fn extent_of(lane: Lane, extents: &Extents) -> Result<Extent, ResponseError> {
     extents.get(&lane).copied().ok_or(ResponseError::NotLeaderOrFollower)
 }
 
-/// Answers OffsetForLeaderEpoch.
+/// Handles OffsetForLeaderEpoch.
 pub(crate) async fn offset_for_leader_epoch<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -206,7 +206,7 @@ async fn epoch_ends<C: Caller>(caller: &C, asked: &OffsetForLeaderTopic) -> Offs
         .with_partitions(partitions.collect())
 }
 
-/// Where what was written in an epoch ends. None: there was no such epoch.
+/// Returns the requested epoch and its end offset, or `None` if there was no such epoch.
 fn epoch_end(
     topic: &Topic,
     asked: &OffsetForLeaderPartition,
@@ -219,9 +219,11 @@ fn epoch_end(
     let (extent, epoch) = (extent_of(lane, extents)?, topic.epoch());
     Ok(match asked.leader_epoch {
         now if now == epoch => Some((epoch, extent.end)),
-        // No region has this one. Clients commit it that know of no epochs, and whoever goes on there has missed nothing.
+        // No region has epoch 0. Clients without epoch support commit it, and resuming from their offsets misses
+        // nothing.
         0 => Some((0, extent.end)),
-        // What the region wrote before it was founded anew is in other lanes. Who has read those begins with these.
+        // Events from before a restore are in other lanes. A client that read those continues at the start of this
+        // lane.
         earlier @ 1.. if earlier < epoch => Some((earlier, extent.start)),
         _ => None,
     })
@@ -237,7 +239,7 @@ mod tests {
     use super::*;
     use crate::fake::{ELSEWHERE, FakeBus, HERE, batch};
 
-    /// Error, offset, timestamp and epoch of each.
+    /// Returns the error code, offset, timestamp and epoch of each partition.
     async fn ask(
         bus: &FakeBus,
         version: i16,

@@ -1,4 +1,4 @@
-//! Kafka's numbers of what an ACL allows, `AclOperation` there.
+//! Kafka's `AclOperation` codes.
 
 pub(super) const ANY: i8 = 1;
 pub(super) const ALL: i8 = 2;

@@ -1,7 +1,8 @@
-//! On which nodes a partition is said to be. Pure.
+//! Chooses the leader and replicas to advertise for a partition.
 //!
-//! Any node of the region answers for every partition, and passes on what another one has to do. So clients go to the node that leads a
-//! partition's shard, which saves that, and find one also while none leads it: readers go on, and who publishes is told to try again.
+//! Any node in the region serves any partition, forwarding requests if necessary. Advertising the shard's leader saves
+//! that hop. A node is advertised even while the shard has no leader, so reads continue and producers are told to
+//! retry.
 
 use kafka_protocol::messages::BrokerId;
 use meridian_types::NodeId;
@@ -9,26 +10,26 @@ use meridian_types::NodeId;
 use super::names::Topic;
 use crate::World;
 
-/// What a region keeps of each event, unless its operators say otherwise.
+/// A region's default replication factor.
 const COPIES: usize = 3;
 
-/// How many nodes a partition is said to be on.
+/// Returns the number of replicas to advertise for each partition.
 pub(super) fn copies(world: &World) -> usize {
     world.brokers.len().min(COPIES)
 }
 
-/// As Kafka's clients know it.
+/// Converts a node id to a Kafka broker id.
 pub(super) fn broker_id(node: NodeId) -> BrokerId {
     BrokerId(i32::try_from(node.0).unwrap_or(i32::MAX))
 }
 
-/// The nodes that a partition is said to be on, the one to ask first.
+/// Returns the replicas to advertise for a partition, leader first.
 pub(super) fn nodes_of(topic: &Topic, partition: u32, world: &World) -> Vec<BrokerId> {
     let brokers = &world.brokers;
     let leader = topic.stream().leaders.get(partition as usize).copied().flatten();
     let leader = leader.filter(|_| topic.is_own());
     let leads = brokers.iter().position(|broker| Some(broker.node) == leader);
-    // Without one, each partition has its own, so that the others share what is asked.
+    // Without a leader, spread the partitions over the brokers to share the load.
     let first = leads.unwrap_or_else(|| partition as usize % brokers.len().max(1));
     let nodes = brokers.iter().cycle().skip(first).take(copies(world));
     nodes.map(|broker| broker_id(broker.node)).collect()

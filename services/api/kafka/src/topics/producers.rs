@@ -1,4 +1,5 @@
-//! DescribeProducers: the idempotent and transactional producers of partitions. Flink uses it to find the transactions that it left open.
+//! Handles DescribeProducers, which lists a partition's idempotent and transactional producers. Flink uses it to find
+//! transactions that it left open.
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_producers_request::TopicRequest;
@@ -13,7 +14,7 @@ use super::{Refused, at_once, find};
 use crate::Caller;
 use crate::session::Session;
 
-/// Answers DescribeProducers.
+/// Handles DescribeProducers.
 pub(crate) async fn describe_producers<C: Caller>(
     session: &Session<C>,
     _version: i16,

@@ -1,4 +1,4 @@
-//! What a client may do, as answers carry it where that is asked for: a bit for each of Kafka's operations.
+//! Computes the authorized operations in responses: a bit mask with one bit per Kafka operation.
 
 use kafka_protocol::ResponseError;
 use meridian_wire::v1;
@@ -10,10 +10,10 @@ use super::operations::{
 };
 use crate::Caller;
 
-/// Nobody asks, or the bus does not say.
+/// The mask to report if the client did not request it or the backend cannot determine it.
 pub(super) const UNKNOWN: i32 = i32::MIN;
 
-/// By the bus's permission, what it lets a client do to a topic.
+/// The Kafka topic operations that each native permission allows.
 const ON_TOPICS: [(&str, &[i8]); 4] = [
     ("view", &[DESCRIBE, DESCRIBE_CONFIGS]),
     ("publish", &[WRITE]),
@@ -30,17 +30,17 @@ const fn bits(operations: &[i8]) -> i32 {
     bits
 }
 
-/// See the module.
+/// Computes a client's authorized operations on topics and on the cluster.
 pub(super) struct Rights<'a, C> {
     caller: &'a C,
-    /// The client's own. Empty: it has several, or nobody asks.
+    /// The client's tenant. Empty if it has several, or if the operations were not requested.
     tenant: String,
-    /// On all topics.
+    /// Mask of the operations that are allowed on every topic.
     everywhere: i32,
 }
 
 impl<'a, C: Caller> Rights<'a, C> {
-    /// Those of a client, if somebody asks for them.
+    /// Loads the client's permissions, unless `is_requested` is false.
     pub(super) async fn of(caller: &'a C, is_asked: bool) -> Self {
         let mut rights = Self { caller, tenant: String::new(), everywhere: 0 };
         if is_asked {
@@ -53,7 +53,7 @@ impl<'a, C: Caller> Rights<'a, C> {
         rights
     }
 
-    /// On a topic. What another region writes is only read.
+    /// Returns the operations allowed on a topic. Another region's topic is read-only.
     pub(super) async fn on(&self, topic: &Topic) -> i32 {
         match self.on_stream(topic.stream().name.as_str()).await {
             UNKNOWN => UNKNOWN,
@@ -62,12 +62,13 @@ impl<'a, C: Caller> Rights<'a, C> {
         }
     }
 
-    /// On this region's topic of a stream, whether it is there or not.
+    /// Returns the operations allowed on a stream's local topic, which need not exist.
     pub(super) async fn on_stream(&self, name: &str) -> i32 {
         if self.tenant.is_empty() { UNKNOWN } else { self.within(name).await }
     }
 
-    /// On the cluster. Everybody sees its nodes, and may write idempotently where it may write.
+    /// Returns the operations allowed on the cluster. Every client may describe it, and may write idempotently wherever
+    /// it may write.
     pub(super) async fn on_cluster(&self) -> i32 {
         if self.tenant.is_empty() {
             return UNKNOWN;
@@ -99,10 +100,10 @@ impl<'a, C: Caller> Rights<'a, C> {
     }
 }
 
-/// Whether a client may create, change and delete a stream. For requests that want to know no more than that.
+/// Checks that the client may create, alter and delete a stream. Used for validate-only requests.
 ///
 /// # Errors
-/// TOPIC_AUTHORIZATION_FAILED, with what would help.
+/// TOPIC_AUTHORIZATION_FAILED, with a message that names the remedy.
 pub(super) async fn check_manages<C: Caller>(caller: &C, stream: &str) -> Result<(), Refused> {
     check_permission(caller, "manage-streams", stream).await
 }

@@ -1,7 +1,8 @@
-//! A topic's configuration as Kafka has it, and a stream's settings. Pure.
+//! Converts between a topic's Kafka configuration and its stream's settings.
 //!
-//! Retention is a setting of both. Everything else is kept among the stream's labels, as `kafka.segment.bytes`. A setting is enforced, or
-//! only tunes Kafka's storage engine, or is refused. `cleanup.policy=compact` keeps every event, which is more than Kafka would.
+//! Retention maps to native settings. Everything else is stored in stream labels, such as `kafka.segment.bytes`. Each
+//! setting is enforced, ignored because it only tunes Kafka's storage engine, or rejected. Unlike in Kafka,
+//! `cleanup.policy=compact` retains every event.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +13,19 @@ use meridian_wire::v1;
 
 use crate::{TopicRules, World};
 
-/// Of what is kept among a stream's labels, the beginning of its key.
+/// Key prefix of the stream labels that store Kafka settings.
 const LABEL: &str = "kafka.";
 
-/// How many partitions a topic has where nobody says it: as many as a stream that `meridian stream create` makes.
+/// Default partition count, the same as for `meridian stream create`.
 pub(super) const PARTITIONS: u32 = 4;
 
-/// The bus refuses a shorter retention.
+/// The shortest retention that the backend accepts.
 const SHORTEST_RETENTION_MS: u64 = 60_000;
 
-/// What somebody has set, by Kafka's names.
+/// Explicitly set configuration values, by Kafka name.
 pub(super) type Configs = BTreeMap<String, String>;
 
-/// What a value is, by Kafka's numbers (`ConfigDef.Type`).
+/// The type of a configuration value (Kafka's `ConfigDef.Type`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Flag = 1,
@@ -35,11 +36,11 @@ pub(super) enum Kind {
     List = 7,
 }
 
-/// Something that a topic can be configured to.
+/// The definition of a topic configuration key.
 struct Known {
     name: &'static str,
     kind: Kind,
-    /// What it is where nobody has set it. None: then nobody is told of it.
+    /// The default value. If `None`, the key is reported only when it is set.
     default: Option<&'static str>,
     about: &'static str,
 }
@@ -52,7 +53,7 @@ const fn noted(name: &'static str, kind: Kind) -> Known {
     known(name, kind, None, "Tunes Kafka's storage engine. Has no effect in Meridian.")
 }
 
-/// A lower bound on durability or on how long events stay, which is always met.
+/// Defines a lower bound on durability or retention that Meridian always satisfies.
 const fn always_met(name: &'static str) -> Known {
     known(
         name,
@@ -74,12 +75,12 @@ const COMPACTION_DEADLINE: &str = "max.compaction.lag.ms";
 const TIERED: &str = "remote.storage.enable";
 /// Kafka's value for "no limit".
 const UNLIMITED: &str = "9223372036854775807";
-/// Kafka's default `max.message.bytes`: a batch with one event of about 1 MiB, which every stream takes.
+/// Kafka's default `max.message.bytes`: a batch with one event of about 1 MiB, which every stream accepts.
 const DEFAULT_LARGEST: &str = "1048588";
 const RETENTION_MS: &str = "retention.ms";
 const RETENTION_BYTES: &str = "retention.bytes";
 
-/// All that Kafka knows, by name.
+/// All Kafka topic configuration keys, sorted by name.
 const KNOWN: &[Known] = &[
     known(
         POLICY,
@@ -172,7 +173,7 @@ const KNOWN: &[Known] = &[
     noted("unclean.leader.election.enable", Kind::Flag),
 ];
 
-/// How IncrementalAlterConfigs changes a value.
+/// Operations of IncrementalAlterConfigs.
 pub(super) const SET: i8 = 0;
 pub(super) const DELETE: i8 = 1;
 const APPEND: i8 = 2;
@@ -224,7 +225,7 @@ fn parts(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim)
 }
 
-/// The codec that a value of `compression.type` names.
+/// Parses a `compression.type` value that names a codec.
 fn codec(value: &str) -> Option<Codec> {
     let name = |codec: Codec| if codec == Codec::None { "uncompressed" } else { codec.name() };
     Codec::ALL.into_iter().find(|codec| name(*codec) == value)
@@ -247,12 +248,13 @@ pub(super) fn cleanup_policy(settings: &v1::StreamSettings) -> CleanupPolicy {
     CleanupPolicy::effective(&settings.labels, settings.retention_ms.or(settings.retention_bytes).is_some())
 }
 
-/// The nearest bound that a stream can have. Kafka, too, keeps events for longer than it is told, until it next looks.
+/// Raises a retention limit to the minimum that a stream supports. Kafka also retains events beyond the limit, until
+/// its next check.
 fn at_least(name: &str, bound: u64) -> u64 {
     bound.max(if name == RETENTION_MS { SHORTEST_RETENTION_MS } else { 1 })
 }
 
-/// What is set for a stream's topic.
+/// Returns the explicitly set configuration of a stream's topic.
 pub(super) fn read(settings: &v1::StreamSettings) -> Configs {
     let noted = settings.labels.iter().filter_map(|(key, value)| {
         let known = known_as(key.strip_prefix(LABEL)?).ok()?;
@@ -261,7 +263,7 @@ pub(super) fn read(settings: &v1::StreamSettings) -> Configs {
     let mut configs: Configs = noted.collect();
     for (name, kept) in [(RETENTION_MS, settings.retention_ms), (RETENTION_BYTES, settings.retention_bytes)] {
         let Some(kept) = kept else { continue };
-        // Less than the least may have been asked for.
+        // Report the requested value if it was raised to the minimum.
         let asked = configs.get(name).and_then(|asked| asked.parse().ok());
         let kept = asked.filter(|asked| at_least(name, *asked) == kept).unwrap_or(kept);
         configs.insert(name.to_owned(), kept.min(i64::MAX.cast_unsigned()).to_string());
@@ -274,16 +276,16 @@ pub(super) fn read(settings: &v1::StreamSettings) -> Configs {
     configs
 }
 
-/// Sets this for a stream's topic, and nothing else. Each event is kept on `copies` nodes.
+/// Replaces the topic configuration in `settings`. `replicas` is the replication factor.
 ///
 /// # Errors
-/// What is wrong with it, and what to write.
+/// A message that names the invalid value and what is expected.
 pub(super) fn write(
     configs: &Configs,
     settings: &mut v1::StreamSettings,
     copies: usize,
 ) -> Result<(), String> {
-    // Earlier releases accepted more values. Those must not block changes of other settings.
+    // Validate only changed values. Earlier releases accepted more, and those values must not block other changes.
     let before = read(settings);
     let mut changed = configs.iter().filter(|(name, value)| before.get(*name) != Some(*value));
     changed.try_for_each(|(name, value)| check(name, value, copies))?;
@@ -304,10 +306,10 @@ pub(super) fn write(
     Ok(())
 }
 
-/// Changes one value by one of Kafka's operations.
+/// Applies one IncrementalAlterConfigs operation.
 ///
 /// # Errors
-/// What is wrong with it.
+/// If the key is unknown, the value is missing, or the operation does not suit the key's type.
 pub(super) fn change(
     configs: &mut Configs,
     name: &str,
@@ -343,19 +345,19 @@ pub(super) fn change(
     Ok(())
 }
 
-/// What tools are told of a value.
+/// A configuration value as reported to clients.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Told {
     pub name: &'static str,
     pub kind: Kind,
     pub value: String,
-    /// Somebody has set it.
+    /// Whether the value was set explicitly.
     pub is_set: bool,
     pub default: Option<String>,
     pub about: &'static str,
 }
 
-/// All that is to be told of a stream's topic, which is on so many nodes.
+/// Returns the configuration to report for a stream's topic.
 pub(super) fn told(settings: &v1::StreamSettings, copies: usize) -> Vec<Told> {
     let mut configs = read(settings);
     let told = KNOWN.iter().filter_map(|known| {
@@ -375,7 +377,7 @@ pub(super) fn told(settings: &v1::StreamSettings, copies: usize) -> Vec<Told> {
     told.collect()
 }
 
-/// What all nodes are configured to, as far as Kafka's tools ask for it. It is said of new topics, and cannot be changed.
+/// Returns the read-only broker configuration that Kafka tools request. It describes the defaults for new topics.
 pub(super) fn of_nodes(copies: usize, world: &World) -> Vec<Told> {
     let text = |text: &str| text.to_owned();
     let all = [
@@ -494,7 +496,7 @@ mod tests {
         assert_eq!(kept(&[week, ("cleanup.policy", "compact")]), Ok(None));
         assert_eq!(kept(&[week, ("cleanup.policy", "compact,delete")]), Ok(Some(604_800_000)));
         assert_eq!(kept(&[("retention.ms", "-1")]), Ok(None));
-        // Who gives the stream a retention later means it.
+        // A retention that is later set on the stream takes effect.
         let mut compacted = written(&[("cleanup.policy", "compact")]).unwrap();
         compacted.retention_ms = Some(60_000);
         let told = configs(&[("cleanup.policy", "compact,delete"), ("retention.ms", "60000")]);

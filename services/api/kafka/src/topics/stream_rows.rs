@@ -1,19 +1,19 @@
-//! Reads a topic's stream as the catalog has it, and changes its settings.
+//! Reads a topic's stream from the catalog and updates its settings.
 
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::names::Topic;
 use crate::Caller;
 
-/// A stream of the client's own tenant, by its name.
+/// Builds a reference to a stream in the client's tenant.
 pub(super) fn named(stream: &str) -> v1::StreamRef {
     v1::StreamRef { tenant: String::new(), stream: stream.to_owned() }
 }
 
-/// A topic's stream, and its settings.
+/// Returns a topic's stream and its settings.
 ///
 /// # Errors
-/// Those of `GetStream`.
+/// As `GetStream`.
 pub(super) async fn read<C: Caller>(
     caller: &C,
     topic: &Topic,
@@ -26,10 +26,10 @@ pub(super) async fn read<C: Caller>(
     Ok((stream, settings))
 }
 
-/// Gives a stream that was read other settings.
+/// Replaces the settings of a stream returned by `read`.
 ///
 /// # Errors
-/// VERSION_CONFLICT where somebody else has done so since, and the others of `UpdateStream`.
+/// VERSION_CONFLICT if the stream has changed since it was read; otherwise as `UpdateStream`.
 pub(super) async fn update<C: Caller>(
     caller: &C,
     stream: v1::Stream,

@@ -1,6 +1,6 @@
-//! Reads a lane to find an event by its timestamp: the first at a given time, or the one with the highest.
+//! Reads a lane to find the first event at or after a timestamp, or the event with the highest timestamp.
 //!
-//! In: a lane's extent. Out: an offset and its timestamp. Must never take a read that was put off for the end of the lane.
+//! A deferred read must never be mistaken for the end of the lane.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -12,14 +12,14 @@ use meridian_types::{Lane, Offset, Timestamp};
 use super::times::{Found, Search, after};
 use crate::{Caller, Extent, Given, Wanted, refusals};
 
-/// Bytes read at once in the search for the highest timestamp.
+/// Bytes per read in the search for the highest timestamp.
 const SCAN_BYTES: usize = 256 << 10;
-/// That search takes its first guess from about this many of the last events.
+/// Approximate number of trailing events that are scanned for a first guess at the highest timestamp.
 const TAIL_EVENTS: u64 = 100;
-/// That search ends with REQUEST_TIMED_OUT after this.
+/// The search for the highest timestamp fails with REQUEST_TIMED_OUT after this time.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The first event with a timestamp of at least `time`.
+/// Returns the first event with a timestamp of at least `time`.
 pub(super) async fn first_since<C: Caller>(
     caller: &C,
     extent: Extent,
@@ -36,10 +36,10 @@ pub(super) async fn first_since<C: Caller>(
     }
 }
 
-/// The first event with the highest timestamp.
+/// Returns the first event with the highest timestamp.
 ///
-/// The index usually names its batch. But that batch may be a transaction marker, may have been dropped, or may be beyond the extent. So
-/// the search reads on wherever the index allows a higher timestamp than the best so far.
+/// The index usually points to its batch, but that batch may be a transaction marker, deleted, or beyond the extent. So
+/// the search continues wherever the index allows a higher timestamp than the best so far.
 pub(super) async fn highest<C: Caller>(caller: &C, extent: Extent) -> Result<Option<Found>, ResponseError> {
     let search = async {
         let Extent { lane, start, end, .. } = extent;
@@ -56,7 +56,7 @@ pub(super) async fn highest<C: Caller>(caller: &C, extent: Extent) -> Result<Opt
         let mut next = start;
         while next < end {
             if let Some(Found { offset, timestamp }) = best {
-                // Of equal timestamps the first counts.
+                // Among equal timestamps, the first event wins.
                 let time = Timestamp(timestamp.cast_unsigned() + u64::from(next > offset));
                 next = next.max(offset_at(caller, lane, Some(time)).await?.unwrap_or(end));
             }
@@ -77,7 +77,7 @@ async fn offset_at<C: Caller>(
     caller.offset_at(lane, time).await.map_err(|error| refusals::error(&error))
 }
 
-/// Reads some batches and keeps the best of their events. Returns the offset after them.
+/// Reads some batches and updates `best` from their events. Returns the offset after them.
 async fn scan<C: Caller>(
     caller: &C,
     extent: Extent,
@@ -102,7 +102,7 @@ async fn scan<C: Caller>(
     Ok(next)
 }
 
-/// The next batches that are available from an offset on; none only at the end of the lane.
+/// Reads the next available batches from an offset. The result is empty only at the end of the lane.
 async fn read<C: Caller>(
     caller: &C,
     lane: Lane,
@@ -116,7 +116,7 @@ async fn read<C: Caller>(
         if from < given.start {
             from = given.start;
         } else if given.batches.is_empty() && from < given.end {
-            // The client is over its quota, or the replica is behind. It retries at this error.
+            // The client is over its quota, or the replica is behind. Clients retry on this error.
             return Err(ResponseError::NotLeaderOrFollower);
         } else {
             return Ok(given);

@@ -1,25 +1,26 @@
-//! Finds an event by its timestamp, reading a batch here and there. Pure: somebody else reads.
+//! A state machine that finds an event by timestamp. The caller performs the reads.
 //!
-//! The bus knows when it received an event, Kafka's clients ask by the time that the event itself says. What says a time was received then or
-//! later. So the search begins where events since then do and reads on, which is exact. Where that takes too long, as in a copy of
-//! another cluster's past, it goes on as if times rose.
+//! The backend indexes events by receive time, but Kafka clients search by the event's own timestamp, which is no
+//! later. So the search starts at the first event received since that time and scans forward, which is exact. If that
+//! takes too long, as with history imported from another cluster, it bisects on the assumption that timestamps
+//! increase.
 
 use bytes::Bytes;
 use meridian_batch::{BatchView, Limits, decode, outside_transaction};
 use meridian_types::Offset;
 
-/// So often a search reads on before it leaps, and so many bytes each time.
+/// Number of sequential reads before the search switches to bisection.
 const WALKED: u32 = 16;
 const STEP: usize = 128 << 10;
 
-/// An event that was found.
+/// The offset and timestamp of a matching event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Found {
     pub offset: Offset,
     pub timestamp: i64,
 }
 
-/// A search in one lane, for the first event of a time or later.
+/// A search in one lane for the first event at or after a timestamp.
 #[derive(Debug)]
 pub(super) struct Search {
     time: i64,
@@ -29,17 +30,17 @@ pub(super) struct Search {
 
 #[derive(Debug)]
 enum Stage {
-    /// Reads on from here, so often at most.
+    /// Read sequentially from `at`, at most `reads_left` more times.
     Walk {
         at: Offset,
         left: u32,
     },
-    /// It is in between, or nowhere where `high` is the end.
+    /// The event is between `low` and `high`. It may not exist if `high` is the end of the lane.
     Leap {
         low: Offset,
         high: Offset,
     },
-    /// It is in the batch that begins here.
+    /// The event is in the batch that starts at `at`.
     Pick {
         at: Offset,
     },
@@ -47,18 +48,19 @@ enum Stage {
 }
 
 impl Search {
-    /// For the first event of a time, in a lane that goes to `end`. Before `from` there is none.
+    /// Starts a search for the first event at or after `time`, between `from` and `end`. No event before `from` may
+    /// match.
     pub fn since(time: i64, from: Offset, end: Offset) -> Self {
         let stage = if from < end { Stage::Walk { at: from, left: WALKED } } else { Stage::Done(None) };
         Self { time, end, stage }
     }
 
-    /// What came of it, once there is nothing more to read.
+    /// Returns the result, or `None` while more reads are needed.
     pub fn found(&self) -> Option<Option<Found>> {
         if let Stage::Done(found) = self.stage { Some(found) } else { None }
     }
 
-    /// Where to read next, and about how many bytes.
+    /// Returns the offset and approximate size in bytes of the next read.
     pub fn wants(&self) -> (Offset, usize) {
         let bytes = if matches!(self.stage, Stage::Walk { .. }) { STEP } else { 1 };
         (self.at(), bytes)
@@ -67,17 +69,17 @@ impl Search {
     fn at(&self) -> Offset {
         match self.stage {
             Stage::Walk { at, .. } | Stage::Pick { at } => at,
-            // The last one first: mostly nothing is as late as that.
+            // Check the last event first, because usually no event is late enough.
             Stage::Leap { high, .. } if high == self.end => Offset(self.end.0 - 1),
             Stage::Leap { low, high } => low.plus((high.0 - low.0) / 2),
             Stage::Done(_) => self.end,
         }
     }
 
-    /// Takes the batches that are there.
+    /// Advances the search with the batches returned by the requested read.
     pub fn read(&mut self, batches: &[Bytes]) {
         let from = self.at();
-        // What is stored was checked before.
+        // Stored batches were validated when they were written.
         let views = || batches.iter().filter_map(|batch| Some((batch, BatchView::new(batch).ok()?)));
         self.stage = match std::mem::replace(&mut self.stage, Stage::Done(None)) {
             Stage::Walk { left, .. } => {
@@ -110,7 +112,7 @@ impl Search {
         };
     }
 
-    /// The first event of the time in a batch, from an offset on.
+    /// Returns the first event in a batch that is at or after both the search time and `from`.
     fn pick(&self, batch: &Bytes, from: Offset) -> Option<Found> {
         let records = decode(outside_transaction(batch.clone()), &Limits::STORED).ok()?;
         let mut times = records
@@ -119,7 +121,7 @@ impl Search {
     }
 }
 
-/// The offset behind a batch.
+/// Returns the offset after a batch's last event.
 pub(super) fn after(view: &BatchView<'_>) -> Offset {
     view.base_offset().plus(u64::try_from(view.records_count()).unwrap_or_default().max(1))
 }
@@ -131,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    /// A lane of batches with events of these times.
+    /// Builds a lane of batches with these event timestamps.
     fn lane(batches: &[&[u64]]) -> Vec<Bytes> {
         let mut next = Offset::ZERO;
         let stored = batches.iter().map(|times| {
@@ -146,7 +148,7 @@ mod tests {
         stored.collect()
     }
 
-    /// Searches with one batch a read: what was found, and how often it read.
+    /// Runs a search with one batch per read. Returns the result and the number of reads.
     fn run(mut search: Search, lane: &[Bytes]) -> (Option<(u64, i64)>, usize) {
         for reads in 0.. {
             if let Some(found) = search.found() {
@@ -156,7 +158,7 @@ mod tests {
             let there = lane.iter().position(|batch| after(&BatchView::new(batch).unwrap()) > from);
             search.read(there.map_or(&[][..], |at| &lane[at..=at]));
         }
-        unreachable!("the reads are not counted to the end")
+        unreachable!("the loop is unbounded")
     }
 
     #[test]
@@ -167,7 +169,7 @@ mod tests {
         assert_eq!(since(150, 0), Some((1, 400)));
         assert_eq!(since(401, 0), Some((4, 500)));
         assert_eq!(since(501, 0), None);
-        // In the middle of a batch, also where what is before that is late enough, and behind the last one.
+        // Start in the middle of a batch, even after a matching event, and after the last batch.
         assert_eq!((since(50, 1), since(450, 4), since(50, 5)), (Some((1, 400)), Some((4, 500)), None));
     }
 

@@ -1,4 +1,5 @@
-//! ListTransactions and DescribeTransactions: for `kafka-transactions.sh`, and for programs that clean up after themselves.
+//! Handles ListTransactions and DescribeTransactions, for `kafka-transactions.sh` and for applications that clean up
+//! their own transactions.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ use crate::Caller;
 use crate::session::Session;
 use crate::topic::find;
 
-/// What Kafka calls them.
+/// Kafka's name for each transaction state.
 const STATES: [(State, &str); 6] = [
     (State::Unspecified, "Empty"),
     (State::Open, "Ongoing"),
@@ -28,7 +29,7 @@ const STATES: [(State, &str); 6] = [
     (State::Committed, "CompleteCommit"),
     (State::Aborted, "CompleteAbort"),
 ];
-/// Kafka has these too, and nothing is ever so here.
+/// Kafka states that never occur in Meridian.
 const OTHER_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
 fn state_of(stored: &v1::StoredTransaction) -> StrBytes {
@@ -42,7 +43,7 @@ async fn list<C: Caller>(caller: &C, ids: Vec<String>) -> Result<Vec<v1::StoredT
     caller.transact(request).await.map(|answer| answer.listed).map_err(|error| refused(&error))
 }
 
-/// Answers ListTransactions. Clients ask all nodes and put the answers together, so one alone tells.
+/// Handles ListTransactions. Clients merge the responses of all nodes, so only the coordinator returns transactions.
 pub(crate) async fn list_transactions<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -76,7 +77,7 @@ pub(crate) async fn list_transactions<C: Caller>(
     response.with_transaction_states(states.collect()).with_unknown_state_filters(unknown)
 }
 
-/// Answers DescribeTransactions.
+/// Handles DescribeTransactions.
 pub(crate) async fn describe_transactions<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -107,7 +108,7 @@ pub(crate) async fn describe_transactions<C: Caller>(
     DescribeTransactionsResponse::default().with_transaction_states(states.collect())
 }
 
-/// Those that the client sees.
+/// Groups lanes by topic, omitting topics that the client cannot see.
 fn topics_of<C: Caller>(caller: &C, lanes: &[v1::Lane]) -> Vec<described::TopicData> {
     let mut topics: BTreeMap<String, Vec<i32>> = BTreeMap::new();
     for lane in lanes.iter().filter_map(|lane| Lane::try_from(lane).ok()) {

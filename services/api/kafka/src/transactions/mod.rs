@@ -1,6 +1,8 @@
-//! What transactional producers ask: InitProducerId with an id, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn. The bus decides, and any node asks it.
+//! Handles requests from transactional producers: InitProducerId with a transactional id, AddPartitionsToTxn,
+//! AddOffsetsToTxn and EndTxn. Any node can pass them to the backend, which decides.
 //!
-//! These are the versions before KIP-890's second part: a producer names its partitions, and keeps its epoch from one transaction to the next.
+//! Only the versions before the second part of KIP-890 are supported: a producer adds its partitions explicitly, and
+//! keeps its epoch between transactions.
 
 mod lists;
 #[cfg(test)]
@@ -25,26 +27,27 @@ use crate::session::Session;
 use crate::topic::find;
 use crate::{Caller, group_ids, refusals};
 
-/// The node that looks after a group of this name is the one that decides on a tenant's transactions: clients are sent there, which saves a way.
+/// The coordinator of the group with this name also coordinates the tenant's transactions. Sending clients there saves
+/// a hop.
 pub(crate) const COORDINATED_AS: &str = "transactions";
-/// From these versions on clients know PRODUCER_FENCED.
+/// First request versions whose clients understand PRODUCER_FENCED.
 const INIT_KNOWS_FENCED: i16 = 4;
 const KNOWS_FENCED: i16 = 2;
 
-/// A producer as it knows itself.
+/// A transactional producer, as identified in its request.
 pub(crate) struct Producer<'a> {
     pub transactional_id: &'a str,
     pub id: ProducerId,
     pub epoch: i16,
-    /// Older ones are told that their epoch is wrong.
+    /// Whether the client understands PRODUCER_FENCED. Older clients get INVALID_PRODUCER_EPOCH.
     pub knows_fenced: bool,
 }
 
 impl Producer<'_> {
-    /// Asks the bus.
+    /// Sends a transaction operation to the backend.
     ///
     /// # Errors
-    /// What its client is to be told.
+    /// The Kafka error to return to the client.
     pub async fn ask<C: Caller>(
         &self,
         caller: &C,
@@ -75,7 +78,7 @@ impl Producer<'_> {
 fn refused(error: &ApiError) -> ResponseError {
     match error.reason {
         reason if reason.is_passing() => ResponseError::CoordinatorLoadInProgress,
-        // Whether it may publish was looked at before.
+        // The publish permission was checked earlier, so the denial concerns a group.
         Reason::PermissionDenied => ResponseError::GroupAuthorizationFailed,
         _ => refusals::error(error),
     }
@@ -85,10 +88,10 @@ fn code<T>(result: &Result<T, ResponseError>) -> i16 {
     result.as_ref().err().map_or(0, ResponseError::code)
 }
 
-/// The producer that has a transactional id from now on. `unused` is an id that nobody has had.
+/// Initialises a transactional id and returns the producer that now owns it. `unused_id` must be a new producer id.
 ///
 /// # Errors
-/// What its client is to be told.
+/// The Kafka error to return to the client.
 pub(crate) async fn init<C: Caller>(
     caller: &C,
     version: i16,
@@ -105,7 +108,7 @@ pub(crate) async fn init<C: Caller>(
     producer.ask(caller, Ask::Init(init)).await?.producer.ok_or(ResponseError::UnknownServerError)
 }
 
-/// Answers AddPartitionsToTxn: all are added, or none.
+/// Handles AddPartitionsToTxn. Either all partitions are added or none.
 pub(crate) async fn add_partitions<C: Caller>(
     session: &Session<C>,
     version: i16,
@@ -144,7 +147,7 @@ async fn lanes_of<C: Caller>(
     let topic = match find::by_name(caller, &asked.name).await {
         Err(error) if error.reason.is_passing() => Err(ResponseError::CoordinatorLoadInProgress),
         Err(error) => Err(refusals::error(&error)),
-        // Another region's is only read. Of all refusals this one has a producer abort, and go on.
+        // Another region's topic is read-only. This error makes the producer abort the transaction and continue.
         Ok(topic) if !topic.is_own() || !caller.may_publish(topic.stream().id) => {
             Err(ResponseError::TopicAuthorizationFailed)
         }
@@ -156,7 +159,8 @@ async fn lanes_of<C: Caller>(
     asked.partitions.iter().map(lane).collect()
 }
 
-/// Answers AddOffsetsToTxn. It begins a transaction; which group is moved, and whether the client may, is known with the positions.
+/// Handles AddOffsetsToTxn, which starts a transaction. The group is recorded and authorized later, when the offsets
+/// arrive.
 pub(crate) async fn add_offsets<C: Caller>(
     session: &Session<C>,
     version: i16,
@@ -171,7 +175,7 @@ pub(crate) async fn add_offsets<C: Caller>(
     AddOffsetsToTxnResponse::default().with_error_code(code(&added))
 }
 
-/// Answers EndTxn.
+/// Handles EndTxn.
 pub(crate) async fn end<C: Caller>(
     session: &Session<C>,
     version: i16,
@@ -183,10 +187,10 @@ pub(crate) async fn end<C: Caller>(
     EndTxnResponse::default().with_error_code(code(&ended))
 }
 
-/// The lanes in which transactions that have not ended are about to move a group.
+/// Returns the lanes in which unfinished transactions have pending offsets for a group.
 ///
 /// # Errors
-/// The bus does not answer now.
+/// If the backend is unavailable.
 pub(crate) async fn moving<C: Caller>(caller: &C, group: &str) -> Result<Vec<Lane>, ApiError> {
     let ask = Some(Ask::MovingGroup(group.to_owned()));
     let answer = caller.transact(v1::TransactionRequest { ask, ..v1::TransactionRequest::default() }).await?;

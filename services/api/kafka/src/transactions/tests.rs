@@ -1,4 +1,5 @@
-//! What producers are told of the bus's answers. What the bus decides is tested where it does, and with real clients.
+//! Tests how backend responses map to Kafka responses. Transaction logic is tested in the backend and with real
+//! clients.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use parking_lot::Mutex;
 use super::*;
 use crate::fake::{FakeBus, FakeCaller};
 
-/// A session with a bus that refuses so, and what that was asked.
+/// Returns a session whose backend responds with `refusal`, and the requests that the backend receives.
 fn session(refusal: Refusal) -> (Session<FakeCaller>, Arc<Mutex<Vec<v1::TransactionRequest>>>) {
     let (bus, asked) = (FakeBus::default(), Arc::new(Mutex::new(Vec::new())));
     bus.stream("orders", 2);

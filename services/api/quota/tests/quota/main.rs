@@ -1,4 +1,4 @@
-//! Rates and places by themselves, and a region of nodes that share a rate.
+//! Tests rate and connection limits on one node, and a rate shared by a region's nodes.
 
 mod places;
 mod rate;

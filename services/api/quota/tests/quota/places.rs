@@ -1,4 +1,4 @@
-//! Places for connections.
+//! Tests connection limits.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! One node's rate.
+//! Tests the rate limiter of a single node.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A region's nodes share a limit, by seed: they look at different times, and their words come late or never.
+//! Simulates a region's nodes sharing a rate limit. They report at different times, and reports are delayed or lost.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ const STEP_MS: u64 = 5;
 
 #[derive(Clone, Debug)]
 struct World {
-    /// For each node, when it first looks.
+    /// The time of each node's first report, in milliseconds.
     phases: Vec<u64>,
-    /// How long words are under way.
+    /// Network delay of a report.
     delay_ms: u64,
-    /// Every so manieth is lost.
+    /// One in this many reports is lost.
     loses: u64,
     batch: u64,
 }
@@ -29,28 +29,29 @@ fn worlds() -> impl Strategy<Value = World> {
 struct Node {
     rate: Rate,
     pace: Pace,
-    /// What the others owe, and when that was heard.
+    /// Each peer's last reported debt, and when the report arrived.
     heard: Vec<Option<(f64, Duration)>>,
-    /// What its clients have ready.
+    /// Units that the node's clients are ready to send.
     ready: f64,
 }
 
 #[derive(Debug)]
 struct Outcome {
-    /// By node and second.
+    /// Admitted units, by node and second.
     passed: Vec<Vec<u64>>,
     held_back: u64,
 }
 
 impl Outcome {
-    /// What passed at all nodes in some seconds, as a part of the limit.
+    /// Returns the units admitted by all nodes during `seconds`, as a fraction of the limit.
     fn part(&self, seconds: std::ops::Range<usize>) -> f64 {
         let passed: u64 = self.passed.iter().flat_map(|node| &node[seconds.clone()]).sum();
         passed as f64 / (LIMIT * seconds.len() as u64) as f64
     }
 }
 
-/// `load`: how many limits a node's clients offer in a second. `is_dead`: it says nothing then.
+/// Runs a scenario. Given a node and a second, `load` returns the offered load as a multiple of the limit, and
+/// `is_dead` whether the node is down.
 fn run(world: &World, load: impl Fn(usize, u64) -> f64, is_dead: impl Fn(usize, u64) -> bool) -> Outcome {
     let count = world.phases.len();
     let pace = Pace::new(Share::of(LIMIT, 0.0, &[], count), Duration::ZERO);
@@ -95,7 +96,8 @@ fn lives(_: usize, _: u64) -> bool {
     false
 }
 
-/// Over the whole run with its first burst, and over any ten seconds after that.
+/// Asserts that throughput is within 10% of the limit, over the whole run and over any ten seconds after the initial
+/// burst.
 fn keeps_the_limit(outcome: &Outcome) -> Result<(), TestCaseError> {
     let all = SECONDS as usize;
     for seconds in (4..=all - 10).map(|from| from..from + 10).chain(std::iter::once(0..all)) {

@@ -1,4 +1,4 @@
-//! Gauges of things that come and go: whoever knows them shows all at once, and what is not among them has no series any more.
+//! A gauge family for objects that come and go.
 
 use std::fmt::Error;
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use parking_lot::Mutex;
 use prometheus_client::encoding::{EncodeGaugeValue, EncodeLabelSet, EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::{MetricType, TypedMetric};
 
-/// See the module.
+/// A gauge family whose series are all replaced at once, so that stale series disappear.
 #[derive(Clone, Debug, Default)]
 pub struct GaugeSet<L, N>(Arc<Mutex<Vec<(L, N)>>>);
 
 impl<L, N> GaugeSet<L, N> {
-    /// Shows these, and no others.
+    /// Replaces all series.
     pub fn set(&self, series: Vec<(L, N)>) {
         *self.0.lock() = series;
     }

@@ -1,8 +1,8 @@
-//! What tells the series of a metric apart.
+//! The label sets of the metrics.
 
 use prometheus_client::encoding::EncodeLabelSet;
 
-/// Labels with names that are known before there is a series.
+/// A label set whose names are known statically.
 pub(super) trait Labels {
     const NAMES: &'static [&'static str];
 }
@@ -22,23 +22,23 @@ macro_rules! labels {
 }
 
 labels! {
-    /// What runs.
+    /// Identifies the running build.
     BuildLabel {
-        /// Its version.
+        /// The release version.
         version: &'static str,
     }
 
-    /// Which node it is.
+    /// Identifies a node.
     NodeLabel {
-        /// Its region's name.
+        /// The name of the node's region.
         region: String,
-        /// Its id.
+        /// The node's id.
         node: u32,
     }
 
-    /// The reason of a refusal.
+    /// The reason for a rejection.
     ReasonLabel {
-        /// As in ErrorInfo.
+        /// The reason as it appears in `ErrorInfo`.
         reason: String,
     }
 
@@ -46,81 +46,81 @@ labels! {
     AddressLabel {
         /// The node's id.
         node: u32,
-        /// Whom it is for: peer or client.
+        /// `peer` or `client`.
         listener: &'static str,
     }
 
-    /// A listener that speaks TLS.
+    /// A listener that uses TLS.
     ListenerLabel {
-        /// client, peer or admin.
+        /// `client`, `peer` or `admin`.
         listener: &'static str,
     }
 
     /// A certificate of a listener.
     CertificateLabel {
-        /// client, peer or admin.
+        /// `client`, `peer` or `admin`.
         listener: &'static str,
-        /// own, or ca for that of the last CA to expire.
+        /// `own`, or `ca` for the CA certificate that expires last.
         certificate: &'static str,
     }
 
-    /// The region that would be lost.
+    /// The region whose data is at risk.
     RegionLabel {
-        /// Its name.
+        /// The region's name.
         region: String,
     }
 
-    /// The region that a link comes from.
+    /// The source region of a link.
     SourceLabel {
-        /// Its name.
+        /// The region's name.
         source: String,
     }
 
-    /// A stream, or many together.
+    /// A stream, or an aggregate of streams.
     StreamLabel {
-        /// Its name, after its tenant's and a slash unless that is the default one.
+        /// The stream's name, prefixed with `TENANT/` outside the default tenant.
         stream: String,
     }
 
-    /// A consumer group or a work queue, of which each region may have its own.
+    /// A consumer group or work queue. Each region may have its own with the same name.
     StreamGroupLabel {
-        /// The stream that it reads, as in StreamLabel.
+        /// The stream that the group reads, formatted as in `StreamLabel`.
         stream: String,
-        /// Its name.
+        /// The group's name.
         group: String,
     }
 
     /// One limit of a quota.
     QuotaLabel {
-        /// Whose: `tenant:NAME`, or a principal.
+        /// The quota's subject: `tenant:NAME` or a principal.
         subject: String,
-        /// Which, as in `ingress_bytes_per_second`.
+        /// The limit's name, such as `ingress_bytes_per_second`.
         quota: &'static str,
     }
 
-    /// What reconciliation compares.
+    /// A usage reconciliation check.
     CheckLabel {
-        /// gateways, regions, reports or invoices.
+        /// `gateways`, `regions`, `reports` or `invoices`.
         check: String,
     }
 
     /// A budget.
     BudgetLabel {
-        /// Whose.
+        /// The organisation that owns the budget.
         organisation: String,
-        /// Its name.
+        /// The budget's name.
         budget: String,
     }
 
-    /// The trace of an event that took so long. Exemplars have it.
+    /// The trace of the event that an exemplar refers to.
     TraceLabel {
-        /// Its id, in hex.
+        /// The trace id in hexadecimal.
         trace_id: String,
     }
 
     /// A Raft group.
     GroupLabel {
-        /// catalog or placement.
+        /// `catalog` or `placement`.
         group: &'static str,
     }
 }

@@ -7,12 +7,12 @@ use parking_lot::Mutex;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::{MetricType, TypedMetric};
 
-/// See the module.
+/// A gauge that exports no series while its value is `None`.
 #[derive(Clone, Debug, Default)]
 pub struct MaybeGauge(Arc<Mutex<Option<i64>>>);
 
 impl MaybeGauge {
-    /// Shows a number, or none.
+    /// Sets the value. `None` removes the series.
     pub fn set(&self, value: Option<u64>) {
         *self.0.lock() = value.map(|value| i64::try_from(value).unwrap_or(i64::MAX));
     }

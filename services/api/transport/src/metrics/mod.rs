@@ -1,7 +1,7 @@
-//! The node's metrics, for Prometheus.
+//! The node's Prometheus metrics, and the table of them that the manual and the tests of dashboards and alert rules
+//! use.
 //!
-//! Flows in: what others count and set. Flows out: the text that Prometheus reads, and the table behind it for the manual and for the
-//! tests of dashboards and alert rules. Must never look anything up: what is only known when somebody asks is set by whoever knows it.
+//! This module looks nothing up. Values that are computed at scrape time are set by the module that owns them.
 
 pub mod gauge_set;
 pub mod labels;
@@ -19,7 +19,7 @@ pub use set_counter::SetCounter;
 pub use table::{MetricRow, Metrics, list_metrics};
 
 impl Metrics {
-    /// Counts a refusal.
+    /// Counts a rejected request by its reason.
     pub fn count_refusal(&self, error: &ApiError) {
         let label = ReasonLabel { reason: error.reason.as_str().to_owned() };
         self.refused_requests.get_or_create(&label).inc();

@@ -1,12 +1,12 @@
-//! Counters of what is counted elsewhere, and only shown here.
+//! Exports totals that are counted elsewhere as counters.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::counter::Counter;
 
-/// Shows how far somebody else has counted.
+/// A counter that can be set to an externally maintained total.
 pub trait SetCounter<N> {
-    /// Only ever more, but for another beginning.
+    /// Sets the total, which must not decrease unless its source restarted.
     fn set(&self, total: N);
 }
 

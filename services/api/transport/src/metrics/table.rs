@@ -1,7 +1,9 @@
-//! The table of all metrics. It makes `/metrics` and the manual's page, and dashboards and alert rules are checked against it.
+//! The table of all metrics. It generates `/metrics` and the manual's page, and dashboards and alert rules are checked
+//! against it.
 //!
-//! A row is a metric's name, its type, and what it tells. Names end with their base unit, `_bytes` or `_seconds`; counters get `_total`
-//! after that. A name that was released stays: once another is better, it moves to the old names, which are set as before.
+//! A row has a metric's name, type and help text. Names end with their base unit, `_bytes` or `_seconds`, followed by
+//! `_total` for counters. A released name is never removed: after a rename it moves to the `old` section and is still
+//! exported.
 
 use std::sync::atomic::AtomicU64;
 
@@ -21,23 +23,22 @@ use super::labels::{
 };
 use super::maybe_gauge::MaybeGauge;
 
-/// A metric, as the manual tells of it.
+/// The description of a metric, for the manual.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetricRow {
-    /// As queries name it. A histogram's series have `_bucket`, `_sum` and `_count` after it.
+    /// The name used in queries. A histogram's series add `_bucket`, `_sum` and `_count`.
     pub name: String,
-    /// counter, gauge or histogram.
+    /// `counter`, `gauge` or `histogram`.
     pub kind: String,
-    /// What tells its series apart.
+    /// The label names.
     pub labels: &'static [&'static str],
-    /// What it tells.
     pub help: &'static str,
-    /// The name that has taken the place of this old one.
+    /// The new name, if this one is deprecated.
     pub renamed: Option<String>,
 }
 
 type Seconds = Gauge<f64, AtomicU64>;
-/// With the trace of an event in each bucket, where events are traced.
+/// A latency histogram with a trace exemplar in each bucket, if tracing is enabled.
 type Latency = HistogramWithExemplars<TraceLabel>;
 
 macro_rules! metrics {
@@ -70,7 +71,7 @@ macro_rules! metrics {
             }
         }
 
-        /// The table's rows.
+        /// Returns the descriptions of all metrics.
         pub fn list_metrics() -> Vec<MetricRow> {
             let mut rows = vec![$(row::<$type>(stringify!($name), $help),)*];
             let old = [$((row::<$old_type>(stringify!($old), ""), full_name(stringify!($renamed))),)*];
@@ -220,7 +221,7 @@ metrics! {
 }
 
 impl Metrics {
-    /// The text that Prometheus scrapes (OpenMetrics).
+    /// Encodes the metrics in the OpenMetrics text format.
     pub fn encode(&self) -> String {
         let (mut registry, mut text) = (Registry::default(), String::new());
         self.register(&mut registry);
@@ -236,7 +237,7 @@ fn build_info() -> Family<BuildLabel, Gauge> {
     info
 }
 
-/// From the shortest in seconds to 131,072 times that.
+/// Returns bucket bounds that double from `min_seconds` to 131,072 times that.
 fn buckets(shortest: f64) -> impl Iterator<Item = f64> {
     exponential_buckets(shortest, 2.0, 18)
 }
@@ -245,7 +246,7 @@ fn durations(shortest: f64) -> Histogram {
     Histogram::new(buckets(shortest))
 }
 
-/// What tells of the process has the names that Prometheus gives it everywhere.
+/// Adds the `meridian_` prefix, except to Prometheus's standard `process_` metrics.
 fn full_name(name: &str) -> String {
     if name.starts_with("process_") { name.to_owned() } else { format!("meridian_{name}") }
 }
@@ -307,7 +308,7 @@ mod tests {
             let bare = name.trim_end_matches("_total");
             assert!(measures.is_none_or(|unit| bare.ends_with(unit)), "{name}: the unit comes last");
         }
-        // OpenMetrics takes a counter's ending for no part of its name.
+        // In OpenMetrics the `_total` suffix is not part of a counter's name.
         let bare: BTreeSet<&str> = names.iter().map(|name| name.trim_end_matches("_total")).collect();
         assert_eq!(bare.len(), rows.len());
     }

@@ -1,5 +1,5 @@
-//! An invoice as the Cost and Usage dataset of FOCUS 1.3 (<https://focus.finops.org>): all mandatory columns, and those of the conditional
-//! ones that apply. An empty cell is null.
+//! Writes an invoice as a FOCUS 1.3 Cost and Usage dataset (<https://focus.finops.org>), with all mandatory columns and
+//! the conditional ones that apply. An empty cell is null.
 
 use meridian_rating::{Day, Decimal, Item, Meter, Month};
 use meridian_wire::v1::invoice_line::Kind;
@@ -13,7 +13,8 @@ const SERVICE: &str = "Meridian";
 /// The region of a usage line that sums several regions under one price.
 const GLOBAL: &str = "global";
 
-/// `ProviderName` and `PublisherName` are what tools of the versions before 1.3 ask for. New columns go last, for scripts that read by position.
+/// Tools for FOCUS versions before 1.3 require `ProviderName` and `PublisherName`. New columns go last, for scripts
+/// that read by position.
 const COLUMNS: &str = "BilledCost BillingAccountId BillingAccountName BillingCurrency BillingPeriodEnd BillingPeriodStart \
     ChargeCategory ChargeClass ChargeDescription ChargeFrequency ChargePeriodEnd ChargePeriodStart ConsumedQuantity ConsumedUnit \
     ContractedCost EffectiveCost HostProviderName InvoiceId InvoiceIssuerName ListCost \
@@ -24,7 +25,7 @@ fn midnight(day: Day) -> String {
     format!("{day}T00:00:00Z")
 }
 
-/// A card's unit as FOCUS writes it: `GiB-Months`, `1000000 Requests`.
+/// Converts a rate card's unit to FOCUS notation, such as `GiB-Months` or `1000000 Requests`.
 fn unit(ours: &str) -> String {
     let capital = |word: &str| {
         word.char_indices()

@@ -1,4 +1,5 @@
-//! An invoice as a file. Each is made of the invoice alone, so the same invoice gives the same bytes.
+//! Renders an invoice as a file. The output depends only on the invoice, so the same invoice always gives the same
+//! bytes.
 
 mod focus;
 mod page;
@@ -13,18 +14,19 @@ use meridian_wire::v1::get_invoice_request::Format;
 
 use self::statement::Statement;
 
-/// What is saved or sent.
+/// A rendered invoice, ready to be saved or sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
-    /// As `INV-000001.pdf` or `draft-acme-2026-03.csv`: letters, digits, `.`, `_` and `-`.
+    /// File name, such as `INV-000001.pdf` or `draft-acme-2026-03.csv`. Contains only letters, digits, `.`, `_` and
+    /// `-`.
     pub name: String,
-    /// For `Content-Type`.
+    /// Value of the `Content-Type` header.
     pub media_type: &'static str,
-    /// The content.
+    /// The file's content.
     pub bytes: Bytes,
 }
 
-/// `None` where no format is named, or the invoice is none that this release can read.
+/// Renders an invoice. Returns `None` if no format is specified, or if this release cannot read the invoice.
 pub fn render(invoice: &v1::Invoice, format: Format) -> Option<File> {
     const CSV: &str = "text/csv; charset=utf-8";
     let (ending, media_type, bytes) = match format {

@@ -1,4 +1,4 @@
-//! An invoice as one page of HTML, which loads nothing and runs nothing. Every text goes through [`Text`].
+//! Renders an invoice as one HTML page, without scripts or external resources. All text is escaped with [`Escaped`].
 
 use std::fmt::{self, Write as _};
 
@@ -30,7 +30,7 @@ footer { margin-top: 2rem; font-size: .85rem }
 </style>
 "#;
 
-/// Text that stays text.
+/// Displays a string with HTML special characters escaped.
 struct Text<'a>(&'a str);
 
 impl fmt::Display for Text<'_> {

@@ -1,25 +1,27 @@
-//! An invoice on A4. Text is set in Helvetica, which every PDF reader has, or in an embedded font if it goes beyond Windows-1252. A
-//! character that neither has is written as its code, and a note says so.
+//! Renders an invoice as an A4 PDF.
+//!
+//! Text is set in Helvetica, which every PDF reader has, or in an embedded font if it goes beyond Windows-1252. A
+//! character that neither font has is written as its code point, and a footnote explains this.
 
 use pdf_writer::{Content, Name, Pdf, Rect, Ref, Str, TextStr};
 
 use super::pdf_font::{self, EmbeddedFont};
 use super::statement::{Row, Statement, Table};
 
-/// In points, from the lower left corner.
+/// The page size in points. Coordinates start at the lower left corner.
 const PAGE: (f32, f32) = (595.0, 842.0);
 const LEFT: f32 = 56.0;
 const RIGHT: f32 = PAGE.0 - 56.0;
 const TOP: f32 = PAGE.1 - 56.0;
 const BOTTOM: f32 = 64.0;
-/// Where the columns of a table begin. Amounts end at the right.
+/// The left edges of the table columns. Amounts are right-aligned.
 const TEXT: f32 = LEFT + 22.0;
 const QUANTITY: f32 = 335.0;
 const AMOUNT: f32 = 455.0;
 
 const FONTS: [&[u8]; 2] = [b"Helvetica", b"Helvetica-Bold"];
 
-/// What Windows-1252 has from 0x80 on, where Latin-1 has controls. A blank stands where it has nothing.
+/// The Windows-1252 characters from 0x80, where Latin-1 has control codes. A space marks an unassigned byte.
 const UPPER: &str = "€ ‚ƒ„…†‡ˆ‰Š‹Œ Ž  ‘’“”•–—˜™š›œ žŸ";
 
 #[derive(Clone, Copy)]
@@ -40,7 +42,7 @@ impl Style {
         self.size * 1.4
     }
 
-    /// Exact for amounts, and for other text never too little.
+    /// Estimates the width of `text` in points. Exact for amounts, and never an underestimate for other text.
     fn width(self, text: impl IntoIterator<Item = char>) -> f32 {
         let thousandths = |c: char| match c {
             ' ' | '.' | ',' | 'i' | 'j' | 'l' | 'I' | '/' => 278.0,
@@ -57,7 +59,7 @@ impl Style {
         text.into_iter().map(thousandths).sum::<f32>() * self.size / 1000.0
     }
 
-    /// Lines that are no wider than `room`: broken between words, and within one that is too long.
+    /// Wraps `text` to `max_width`, breaking between words, or inside a word that is too long.
     fn wrap(self, mut text: &str, room: f32) -> Vec<String> {
         let mut lines = Vec::new();
         while let Some(first) = text.chars().next() {
@@ -84,19 +86,19 @@ fn win_ansi(c: char) -> Option<u8> {
     }
 }
 
-/// The pages as they fill.
+/// Lays out text top to bottom, starting new pages as needed.
 struct Paper {
     full: Vec<Content>,
     page: Content,
-    /// Where the last line stands.
+    /// The baseline of the last printed line.
     y: f32,
-    /// A character had to be written as its code.
+    /// Whether any character was written as its code point.
     coded: bool,
     font: EmbeddedFont,
 }
 
 impl Paper {
-    /// Replaces the characters that no font has.
+    /// Replaces characters that neither font has with their code points.
     fn printable(&mut self, text: &str) -> String {
         let mut printable = String::new();
         for c in text.chars() {
@@ -112,7 +114,7 @@ impl Paper {
         printable
     }
 
-    /// Begins a new page unless this one has so much room, and says whether it did.
+    /// Starts a new page if less than `height` remains. Returns whether it did.
     fn make_room(&mut self, height: f32) -> bool {
         let full = self.y - height < BOTTOM;
         if full {
@@ -122,7 +124,8 @@ impl Paper {
         full
     }
 
-    /// Texts side by side, each wrapped between its left and its right, and an amount at the end of their first line.
+    /// Prints columns of `(text, left, right, style)` side by side, wrapping each, with `amount` right-aligned on the
+    /// first line.
     fn print(&mut self, columns: &[(&str, f32, f32, Style)], amount: &str) {
         let Some(&(.., style)) = columns.first() else { return };
         let wrapped: Vec<_> = columns
@@ -138,7 +141,7 @@ impl Paper {
                 }
             }
             if line == 0 && !amount.is_empty() {
-                // An amount is never broken: a very long one gets smaller.
+                // Amounts are never wrapped, so shrink one that is too wide.
                 let text = self.printable(amount);
                 let width = |style: Style| style.width(text.chars());
                 let style = Style { size: style.size * ((RIGHT - AMOUNT) / width(style)).min(1.0), ..style };
@@ -167,7 +170,7 @@ impl Paper {
         self.make_room(6.0 * PLAIN.height());
         self.heading(table, statement);
         for Row { number, text, steps, quantity, amount } in &table.rows {
-            // With room for the total, so that it is not alone on a page.
+            // Reserve space for the total too, so that it is never alone on a page.
             if self.make_room(3.0 * PLAIN.height() + steps.len().min(8) as f32 * SMALL.height()) {
                 self.heading(table, statement);
             }

@@ -25,7 +25,7 @@ fn offset_at(offset: usize) -> usize {
     (usize::from(u16_at(offset)) << 16) | usize::from(u16_at(offset + 2))
 }
 
-/// The offset of a TrueType table.
+/// Returns the offset of a TrueType table in the font file.
 fn table(tag: &[u8; 4]) -> usize {
     let mut records = (0..usize::from(u16_at(4))).map(|index| 12 + 16 * index);
     offset_at(records.find(|record| FILE[*record..].starts_with(tag)).expect("the font has this table") + 8)

@@ -1,4 +1,5 @@
-//! An invoice as CSV: a row for each tenant's share of each line. A spreadsheet must never take text for a formula.
+//! Renders an invoice as CSV, with one row per tenant share of each line. Text is escaped so that spreadsheets never
+//! treat it as a formula.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,10 +9,10 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::line::{Line, field};
 
-/// So many labels get a column, those that most tenants have.
+/// The maximum number of label columns. The labels used by the most tenants are chosen.
 const LABELS: usize = 100;
 
-/// What stands in a cell.
+/// The value of a CSV cell.
 pub(super) enum Cell<'a> {
     Text(&'a str),
     Number(String),
@@ -47,7 +48,7 @@ impl Sheet {
         self.0.write_record(cells.into_iter().map(written)).map_err(unwritten)
     }
 
-    /// A sheet with these columns, in which `row` writes each share.
+    /// Builds a CSV file with the given header, calling `row` for each tenant share.
     pub(super) fn of<'a>(
         invoice: &v1::Invoice,
         columns: impl IntoIterator<Item = &'a str>,

@@ -1,4 +1,4 @@
-//! What the page and the PDF say, so that they say the same.
+//! The invoice content shared by the HTML and PDF renderers, so that both show the same text.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ pub(super) struct Statement {
     pub(super) facts: Vec<(&'static str, String)>,
     pub(super) currency: Currency,
     pub(super) total: String,
-    /// The lines first, then the cost by project and by each other label. Each sums to the total.
+    /// The invoice lines, then the cost by project and by each other label. Every table sums to the total.
     pub(super) tables: Vec<Table>,
     pub(super) notes: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! What happens after a month is billed: adjustments and credit notes.
+//! Tests adjustments and credit notes for months that are already billed.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::world::{
 fn late_usage_is_billed_once_by_the_version_that_billed_its_month() {
     let mut world = World::new(CENTS);
     world.on("01-09").requests(SHOP, 100).on("02-01").seal(1, "01");
-    // As if it were deleted and made again.
+    // Replace the card, as if it had been deleted and recreated.
     world.card("list", &CENTS.replace("0.01", "0.09"));
     world.on("02-02").requests(SHOP, 1).report(US, time("01-31"), 30, 25).on("04-01");
     assert_eq!(lines(&world.draft(1, "03")), [""; 0], "it is on February's");
@@ -121,7 +121,7 @@ fn a_name_is_a_deleted_organisations_in_the_months_of_that() {
     assert_eq!([of("2026-01"), of("")], [Some(1), Some(2)]);
 }
 
-/// What each tenant is billed for each month and item, in cents and in what is counted.
+/// Sums the billed cents and quantity per item, period and tenant.
 fn billed(invoices: &[v1::Invoice]) -> BTreeMap<(String, u32), (i64, i64)> {
     let mut sums: BTreeMap<_, (i64, i64)> = BTreeMap::new();
     for invoice in invoices {
@@ -146,7 +146,7 @@ fn billed(invoices: &[v1::Invoice]) -> BTreeMap<(String, u32), (i64, i64)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
-    /// Both invoices have lines below 0, or adjustments. The last note may be one of a line, or of an amount.
+    /// Both invoices have negative lines or adjustments. The last credit note may be for a line or for an amount.
     #[test]
     fn what_is_given_back_in_full_leaves_nothing_on_any_line_or_tenant(
         number in prop::sample::select(&["INV-000001", "INV-000002"][..]),
@@ -168,7 +168,7 @@ proptest! {
         }
     }
 
-    /// Each report is of January or February, and comes before the first invoice, the second or the third.
+    /// Each report is for January or February, and arrives before the first, second or third invoice.
     #[test]
     fn months_cost_the_same_wherever_they_are_split(
         reports in prop::collection::vec((1..3u8, 1..29u8, 0..2usize, prop::sample::select(&[20, 21, 30][..]), 1..90u64, 0..3usize), 0..14),

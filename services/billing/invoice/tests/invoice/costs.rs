@@ -1,4 +1,4 @@
-//! Costs that are split up, and budgets.
+//! Tests cost breakdowns and budgets.
 
 use meridian_invoice::{cost, standing};
 use meridian_types::Timestamp;
@@ -144,7 +144,7 @@ fn a_budget_knows_what_is_spent_and_where_the_month_will_end() {
         let standing = standing(&world.books, 1, &budget, time("04-11"));
         format!("{} {} {} {}", standing.currency, standing.spent, standing.forecast, standing.reached)
     };
-    // A third of April is over. Usage triples, and the minimum does not.
+    // A third of April has passed, so the forecast triples the usage but not the minimum.
     assert_eq!(told(&world, "6.25", None, &[]), "USD 5.00 12.00 80");
     assert_eq!(told(&world, "6.26", None, &[]), "USD 5.00 12.00 0");
     assert_eq!(told(&world, "1", Some("blue"), &[50, 125, 200]), "USD 1.25 3.00 125");

@@ -1,4 +1,4 @@
-//! Whose usage is on which invoice, by which card, and in which order months are sealed.
+//! Tests which invoice and rate card apply to usage, and the order in which months are sealed.
 
 use meridian_invoice::{check_billed, draft, final_draft, find, is_due, replay, seal, unbilled};
 use meridian_wire::v1::billing_fact::Fact;
@@ -24,7 +24,7 @@ fn tenants_share_each_line_to_the_cent_and_carry_their_labels() {
     world.on("01-09").requests(SHOP, 100).requests(SEARCH, 150).publish(SEARCH, 50).requests(LAB, 999);
     let invoice = world.draft(1, "01");
     assert_eq!(lines(&invoice), ["Ingress 0.50", "Requests 2.50", "Monthly minimum 2.00"]);
-    // A third and two thirds of the 2.00 that are missing.
+    // The tenants share the 2.00 shortfall as one third and two thirds.
     assert_eq!(tenants(&invoice), ["shop 1.67", "search 3.33"]);
     let labels = invoice.tenants[0].labels.iter().map(|(key, value)| format!("{key}={value}"));
     assert_eq!(Vec::from_iter(labels), ["cost-centre=42", "project=shop", "team=red"]);
@@ -156,7 +156,7 @@ fn a_final_invoice_bills_a_running_commitment_once() {
         assert_eq!(replay(&world.fold(&invoice, &mut |_| {}), &invoice).differences, [""; 0]);
     }
 
-    // Late usage counts towards the commitment, and its last month bills nothing again.
+    // Late usage counts towards the commitment, and the commitment's last month does not bill it again.
     world.requests(SHOP, 300);
     assert_eq!(world.on("04-01").seal(1, "03").total, "0.00");
     assert_eq!(lines(&world.on("05-01").seal(1, "04")), [""; 0]);

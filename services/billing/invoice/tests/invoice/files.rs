@@ -1,4 +1,4 @@
-//! Pages, PDFs and sheets, with names that would like to be more than text.
+//! Tests HTML, PDF and CSV rendering, including names that attempt injection.
 
 use std::collections::BTreeMap;
 

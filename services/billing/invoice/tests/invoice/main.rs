@@ -1,4 +1,4 @@
-//! Invoices from usage frames, as a cluster writes them.
+//! Integration tests that compute invoices from usage frames like those a cluster writes.
 
 mod corrections;
 mod costs;

@@ -1,4 +1,4 @@
-//! No usage is billed twice, and no money is given back twice.
+//! Tests that no usage is billed twice and no amount is refunded twice.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use crate::world::{CENTS, SEARCH, SHOP, US, World, cents, lines, month, organisation, tenants, time};
 
-/// 100 requests cost 5.00, and 101 cost 1.01.
+/// A volume-priced card: 100 requests cost 5.00, and 101 cost 1.01.
 const VOLUME: &str = r#"
 currency = "USD"
 [[period]]
@@ -57,7 +57,7 @@ fn an_adjustment_does_not_give_back_what_a_credit_note_has() {
     assert_eq!(lines(&february), ["Adjustment for 2026-01: Requests -1.00"]);
     assert_eq!(february.lines[0].steps.last().unwrap(), "2.99 of that was given back by credit notes");
     assert_eq!(lines(&world.draft(1, "03")), [""; 0]);
-    // As if all had been known: 6.00, less the note.
+    // The total is 6.00 minus the credit note, as if all usage had been known from the start.
     assert_eq!(world.report(US, time("01-09"), 20, 499).draft(1, "03").total, "2.00");
 }
 
@@ -73,7 +73,7 @@ fn a_credit_note_does_not_give_back_what_an_adjustment_has() {
     assert_eq!(world.credit("INV-000001", 0, "", "outage").unwrap().total, "-1.01");
 }
 
-/// Takes steps, each of a kind and with two numbers. Gives the requests of each month and tenant.
+/// Runs random steps, each a kind with two arguments. Returns the request count per month and tenant.
 fn live(world: &mut World, steps: &[(u8, usize, u64)]) -> BTreeMap<(String, u32), i64> {
     let days = ["01-29", "01-30", "01-31", "02-01", "02-02", "03-01", "03-02"];
     let (mut day, mut next, mut used) = (0, 2, BTreeMap::new());
@@ -112,7 +112,7 @@ fn live(world: &mut World, steps: &[(u8, usize, u64)]) -> BTreeMap<(String, u32)
                     }
                 }
             }
-            // Many are refused.
+            // Many of these credit notes are rejected, which is fine.
             _ => {
                 let (line, amount) = (other as u32 % 2, ["", "0.50", "2"][other as usize % 3]);
                 _ = world.credit(&format!("INV-{:06}", 1 + one % 3), line, amount, &one.to_string());

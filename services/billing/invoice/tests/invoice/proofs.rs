@@ -1,4 +1,4 @@
-//! That an invoice is what its frames say: replay, explanation, reconciliation.
+//! Tests verifying an invoice against its frames: replay, explanation and reconciliation.
 
 use meridian_invoice::{Explanation, reconcile, replay, seal};
 use meridian_wire::v1::billing_fact::Fact;
@@ -23,7 +23,7 @@ fn explain(
     explanation.finish(&books)
 }
 
-/// If this fails, invoices that are sealed out there no longer replay. It is never written anew.
+/// If this fails, invoices already sealed in production no longer replay. Never regenerate `invoice.hex`.
 #[test]
 fn an_invoice_of_the_first_release_is_computed_to_the_same_bytes() {
     let (world, invoice) = busy();
@@ -34,8 +34,9 @@ fn an_invoice_of_the_first_release_is_computed_to_the_same_bytes() {
 
 #[test]
 fn that_invoice_is_right() {
-    // January had 3.33 + 0.4275 + 1 in us, 33 × 0.05 in eu, 1.5425 for ingress, and two packages. The 17 late requests cost 0.85, and
-    // begin one of those packages before it had a price. So 9.50 are spent of 20, and with February's minimum 14.50.
+    // January had 3.33 + 0.4275 + 1 in us, 33 × 0.05 in eu, 1.5425 for ingress, and two packages. The 17 late requests
+    // cost 0.85, and start one of those packages before it had a price. So 9.50 of the 20 is spent, or 14.50 with
+    // February's minimum.
     let expected = [
         "Ingress 0.97",
         "Requests 2.10",
@@ -110,7 +111,8 @@ fn storage_of_a_month_that_is_sealed_early_is_explained_and_sums_to_the_month() 
     world.on("01-02").store(SHOP, 1_000, 1_000).on("01-12").now.0 += 600_000;
     let january = world.store(SHOP, 1_000, 2_000).seal(1, "01");
     let february = world.on("02-01").draft(1, "02");
-    // 10 days and 10 minutes of 1 kB, at 1 a day; then 20 days less 10 minutes of 2 kB.
+    // January bills 10 days and 10 minutes of 1 kB at 1 per day. The adjustment bills 20 days minus 10 minutes of 2
+    // kB.
     assert_eq!(
         [&lines(&january)[1], &lines(&february)[0]],
         ["Storage 10.01", "Adjustment for 2026-01: Storage 39.98"]
@@ -127,7 +129,7 @@ fn storage_of_a_month_that_is_sealed_early_is_explained_and_sums_to_the_month() 
 fn what_no_frame_explains_has_a_row_that_says_why() {
     let mut world = World::new(CENTS);
     world.on("01-09").requests(LAB, 100).seal(1, "01");
-    // A day comes to it whose frames are before the cut.
+    // The organisation acquires a day whose frames precede the cut.
     world.put(organisation(1, "acme", "list", &[SHOP, LAB]));
     let found = explain(&world, &world.draft(1, "02"), 1, 0, "");
     assert!(found.counted == "100" && found.frames[0].source.contains("another organisation"), "{found:?}");

@@ -1,4 +1,4 @@
-//! A cluster that continues after another one's invoices bills what that one would have billed.
+//! Tests that a cluster restored from a backup bills what the original cluster would have billed.
 
 use meridian_invoice::{check_opening_balance, final_draft, opening_balance, replay, seal};
 use meridian_wire::v1;

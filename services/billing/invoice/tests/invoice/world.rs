@@ -1,4 +1,4 @@
-//! A cluster of two regions, as far as its stream system/usage shows it.
+//! A simulated two-region cluster that only produces the frames of the `system/usage` stream.
 
 use meridian_invoice::{credit_note, draft, is_due, seal};
 use meridian_ledger::{Booked, Books};
@@ -12,13 +12,13 @@ pub const US: usize = 0;
 pub const EU: usize = 1;
 const HOUR: u64 = 3_600_000;
 
-/// Tenants 2, 3 and 4. Each has the streams `a` and `b`, with ten times its id and one more.
+/// The test tenants have ids 2, 3 and 4. Each has stream `a` with id `10 * tenant` and stream `b` with the next id.
 pub const SHOP: u32 = 2;
 pub const SEARCH: u32 = 3;
 pub const LAB: u32 = 4;
 const TENANTS: [(u32, &str); 3] = [(SHOP, "shop"), (SEARCH, "search"), (LAB, "lab")];
 
-/// A request costs a cent, and so does a byte that is published.
+/// A rate card that charges one cent per request and per published byte.
 pub const CENTS: &str = r#"
 currency = "USD"
 [[period]]
@@ -33,7 +33,7 @@ unit = "request"
 price = 0.01
 "#;
 
-/// All that a card can say, in small numbers.
+/// A rate card that uses every pricing feature, with small numbers.
 pub const RICH: &str = r#"
 currency = "EUR"
 issuer = "Platform team"
@@ -81,7 +81,7 @@ pub fn month(text: &str) -> Month {
     format!("2026-{text}").parse().unwrap()
 }
 
-/// When a day of 2026 begins.
+/// Returns the start of a day of 2026, given as `MM-DD`.
 pub fn time(day: &str) -> Timestamp {
     format!("2026-{day}").parse::<Day>().unwrap().start()
 }
@@ -90,7 +90,7 @@ fn origin(region: usize) -> Origin {
     Origin { region: RegionId(region as u16 + 1), incarnation: Incarnation(1) }
 }
 
-/// Its first tenant is of team red, its second of team blue, and a third of none.
+/// Builds an organisation whose first tenant is labelled team red and second team blue. A third has no team.
 pub fn organisation(id: u64, name: &str, card: &str, tenants: &[u32]) -> v1::Organisation {
     let tenant = |(at, id): (usize, &u32)| v1::OrganisationTenant {
         id: *id,
@@ -124,7 +124,8 @@ pub struct World {
 }
 
 impl World {
-    /// On the first of January, organisation 1, acme, has shop and search, and this card as `list`.
+    /// Starts on 1 January with organisation 1 (acme), which owns shop and search and uses `card` under the name
+    /// `list`.
     pub fn new(card: &str) -> Self {
         let mut world = Self { now: time("01-01"), ..Self::default() };
         world.fact(Fact::Metering(v1::Metering { since_ms: world.now.0, window_ms: HOUR }));
@@ -175,7 +176,7 @@ impl World {
         }));
     }
 
-    /// That day begins, and all before it is sealed.
+    /// Advances to the start of `day` and seals all earlier windows.
     pub fn on(&mut self, day: &str) -> &mut Self {
         self.now = time(day);
         for region in [US, EU] {
@@ -190,7 +191,8 @@ impl World {
         self
     }
 
-    /// A report of requests on a stream in the window that begins then. Ann uses the streams `a`, and Bob the others.
+    /// Reports requests on a stream in the window that starts at `window`. The principal is Ann for the `a` streams and
+    /// Bob otherwise.
     pub fn report(&mut self, region: usize, window: Timestamp, stream: u64, requests: u64) -> &mut Self {
         self.reports[region] += 1;
         let row = v1::CountedRow {
@@ -214,17 +216,17 @@ impl World {
         self
     }
 
-    /// Requests of now, in us, on the tenant's stream `a`.
+    /// Reports requests on the tenant's stream `a`, in region us at the current time.
     pub fn requests(&mut self, tenant: u32, requests: u64) -> &mut Self {
         self.report(US, self.now, u64::from(tenant) * 10, requests)
     }
 
-    /// Bytes that are published now in us, to the tenant's stream `a`, and not kept.
+    /// Publishes bytes to the tenant's stream `a` in region us, retaining none.
     pub fn publish(&mut self, tenant: u32, bytes: u64) -> &mut Self {
         self.store(tenant, bytes, 0)
     }
 
-    /// The same, and so much of the stream is kept from now on.
+    /// Like `publish`, but the stream retains `kept_bytes` from now on.
     pub fn store(&mut self, tenant: u32, bytes: u64, kept_bytes: u64) -> &mut Self {
         self.published[tenant as usize] += bytes;
         let (stream, bytes) = (u64::from(tenant) * 10, self.published[tenant as usize]);
@@ -253,7 +255,7 @@ impl World {
         draft(&self.books, id, month(of)).unwrap()
     }
 
-    /// Numbers it, as the catalog does.
+    /// Assigns the invoice a number and records it, as the catalog does.
     pub fn keep(&mut self, mut invoice: v1::Invoice) -> v1::Invoice {
         let kind = usize::from(invoice.kind() == v1::invoice::Kind::CreditNote);
         self.numbers[kind] += 1;
@@ -283,7 +285,7 @@ impl World {
         Ok(if note.number.is_empty() { self.keep(note) } else { note })
     }
 
-    /// The books at an invoice's cut, read in another order than the first time.
+    /// Rebuilds the ledger up to an invoice's cut, applying the lanes in a different order.
     pub fn fold(&self, invoice: &v1::Invoice, watch: &mut dyn FnMut(Booked)) -> Books {
         let mut books = Books::default();
         for lane in invoice.cut.as_ref().unwrap().lanes.iter().rev() {
@@ -296,12 +298,12 @@ impl World {
     }
 }
 
-/// Each line's description and amount.
+/// Formats each line as its description and amount.
 pub fn lines(invoice: &v1::Invoice) -> Vec<String> {
     invoice.lines.iter().map(|line| format!("{} {}", line.description, line.amount)).collect()
 }
 
-/// Each tenant's name and amount.
+/// Formats each tenant as its name and amount.
 pub fn tenants(invoice: &v1::Invoice) -> Vec<String> {
     invoice.tenants.iter().map(|tenant| format!("{} {}", tenant.name, tenant.amount)).collect()
 }
@@ -310,7 +312,7 @@ pub fn cents(amount: &str) -> i64 {
     amount.replace('.', "").parse().unwrap()
 }
 
-/// Two months by [`RICH`], the second sealed with an adjustment for the first.
+/// Bills two months with [`FULL_CARD`]. Returns the second invoice, which has an adjustment for the first month.
 pub fn busy() -> (World, v1::Invoice) {
     let mut world = World::new(RICH);
     world.on("01-05").requests(SHOP, 95).requests(SEARCH, 40).report(EU, time("01-05"), 21, 33);

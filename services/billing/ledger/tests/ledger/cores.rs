@@ -1,4 +1,4 @@
-//! Reporter, reader and clerk, each by itself.
+//! Tests the frame producers in isolation: `Reporter`, `Reader` and `UsageWriter`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::kit::*;
 const METERING: v1::Metering = v1::Metering { since_ms: MARCH, window_ms: HOUR };
 const SHARD: ShardId = ShardId { origin: US, no: ShardNo(0) };
 
-/// The frames, none of which is too large.
+/// Unwraps the frames, asserting that each is under 256 KiB.
 fn opened(frames: Vec<v1::UsageFrame>) -> Vec<Frame> {
     assert!(frames.iter().all(|frame| frame.encoded_len() < 256 << 10));
     frames.into_iter().filter_map(|frame| frame.frame).collect()
@@ -106,7 +106,7 @@ fn a_reader_tells_what_has_changed_and_when_idle_once_a_window() {
     assert_eq!(told(MARCH + HOUR, &[]), [Frame::Readings(over)]);
 }
 
-/// A clerk on node 1 of three, whose frames are all stored.
+/// A usage writer on node 1 of 3, whose frames are always stored.
 struct Desk {
     ledger: Ledger,
     clerk: Clerk,
@@ -132,7 +132,7 @@ impl Desk {
         self.ledger.write(US, nodes.iter().map(said));
     }
 
-    /// Steps until there is nothing to write. Gives the watermark.
+    /// Steps until there is nothing to write. Returns the watermark.
     fn work(&mut self, passed: u64, now: u64) -> u64 {
         self.view.elapsed += Duration::from_millis(passed);
         for _ in 0..10 {
@@ -142,7 +142,7 @@ impl Desk {
             }
             self.ledger.write(US, frames);
         }
-        panic!("the clerk never rests");
+        panic!("the usage writer never became idle");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Facts hold in the order of their numbers, and keep their history.
+//! Tests that facts apply in number order and that their history is retained.
 
 use meridian_ledger::Booked;
 use meridian_rating::Day;
@@ -60,7 +60,7 @@ fn a_day_stays_with_who_has_sealed_an_invoice_while_it_was_its_own() {
     let mut ledger = Ledger::begun();
     ledger.decide(MARCH, [organisation(1, "acme", &[7])]);
     ledger.decide(MARCH + DAY + HOUR, [invoice(1), Fact::OrganisationDeleted(1)]);
-    // By a clock that is behind.
+    // This fact is dated by a slow clock.
     ledger.decide(MARCH + HOUR, [organisation(2, "acme", &[7])]);
     ledger.decide(MARCH + 3 * DAY + HOUR, [organisation(3, "beta", &[7]), invoice(2)]);
     ledger.decide(MARCH + 4 * DAY + HOUR, [sealed(3, v1::invoice::Kind::CreditNote)]);

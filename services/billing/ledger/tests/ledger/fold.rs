@@ -1,4 +1,4 @@
-//! What each kind of frame adds, and when it is booked.
+//! Tests the usage that each kind of frame adds, and the time at which it is recorded.
 
 use meridian_ledger::{Booked, OutOfOrder};
 use meridian_rating::Meter::{Egress, Ingress, Storage, Streams, Transfer};
@@ -40,13 +40,13 @@ fn readings_only_rise_and_an_older_look_moves_no_level() {
 fn what_a_lane_had_before_metering_is_stored_and_is_no_ingress() {
     let mut ledger = Ledger::begun();
     let old = |stream, bytes| v1::LaneReading { predates: true, ..lane(stream, bytes, bytes, bytes) };
-    // The first leader dies within its look.
+    // The first leader dies in the middle of its scan.
     ledger.write(
         US,
         [Frame::Readings(v1::ShardReadings { through_ms: 0, ..look(US, MARCH, &[old(1, 5_000)]) })],
     );
     ledger.write(US, [readings(US, MARCH + 1, &[old(1, 5_001), old(2, 7_000), lane(3, 20, 20, 20)])]);
-    // This one was empty at the first look.
+    // This lane was empty during the first scan.
     ledger.write(US, [readings(US, MARCH + 2, &[old(4, 300)])]);
     assert_eq!(ledger.used(US, Ingress, MARCH), 321);
     assert_eq!(ledger.books.stored_bytes(SHOP, US.region), 12_321);

@@ -1,4 +1,4 @@
-//! The bytes of a frame of each kind. They are kept for ever, so every release reads them so.
+//! Pins the encoding of each frame kind. Frames are retained for ever, so every release must read them the same way.
 
 use meridian_rating::Meter;
 use meridian_wire::v1;

@@ -1,4 +1,4 @@
-//! Frames made by hand, books that remember what they have told, and the laws that hold of any books.
+//! Frame builders, a ledger that records its events, and the invariants that every ledger must satisfy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,14 +19,14 @@ pub const APRIL: u64 = MARCH + 31 * DAY;
 
 pub const US: Origin = Origin::first(RegionId(1));
 pub const EU: Origin = Origin::first(RegionId(2));
-/// The tenant of all rows and lanes that name no other.
+/// The default tenant of rows and lanes.
 pub const SHOP: TenantId = TenantId(7);
 
 pub fn month(ms: u64) -> Month {
     Month::of(Timestamp(ms))
 }
 
-/// SplitMix64.
+/// A SplitMix64 random number generator.
 pub struct Dice(pub u64);
 
 impl Dice {
@@ -50,7 +50,7 @@ pub fn row(stream: u64, ingress_bytes: u64, egress_bytes: u64) -> v1::CountedRow
     v1::CountedRow { tenant: SHOP.0, stream, ingress_bytes, egress_bytes, ..Default::default() }
 }
 
-/// Of node 1 in its first boot, in hourly windows.
+/// Builds a report from the first boot of node 1, with hourly windows.
 pub fn report(number: u64, at_ms: u64, rows: &[v1::CountedRow]) -> v1::NodeCounts {
     let (window_ms, rows) = (at_ms / HOUR * HOUR, rows.to_vec());
     v1::NodeCounts {
@@ -73,7 +73,7 @@ pub fn lane(stream: u64, end: u64, bytes: u64, kept_bytes: u64) -> v1::LaneReadi
     v1::LaneReading { tenant: SHOP.0, stream, end, bytes, kept_bytes, ..Default::default() }
 }
 
-/// A whole look at shard 0, whose seq rises with the time.
+/// Builds a complete scan of shard 0, using the time as its seq.
 pub fn look(origin: Origin, at_ms: u64, lanes: &[v1::LaneReading]) -> v1::ShardReadings {
     v1::ShardReadings {
         origin: Some(origin.into()),
@@ -130,7 +130,7 @@ pub struct Ledger {
 type ByDay = BTreeMap<(RegionId, TenantId, Meter, Day), i128>;
 
 impl Ledger {
-    /// Regions us and eu, and tenant shop with streams orders (1) and clicks (2), on the first of March.
+    /// Starts on 1 March with regions us and eu, and tenant shop with streams orders (1) and clicks (2).
     pub fn begun() -> Self {
         let mut ledger = Self::default();
         let metering = Fact::Metering(v1::Metering { since_ms: MARCH, window_ms: HOUR });
@@ -151,7 +151,7 @@ impl Ledger {
         frames.into_iter().for_each(|frame| self.write_value(origin, &encoded(frame)));
     }
 
-    /// Writes the frames as a region does in which it is `at`, and whose windows before are sealed.
+    /// Writes a seal for time `at` that covers all earlier windows, followed by `frames`.
     pub fn at(&mut self, origin: Origin, at: u64, frames: impl IntoIterator<Item = Frame>) {
         self.write(origin, [seal(at / HOUR * HOUR, at)].into_iter().chain(frames));
     }
@@ -162,7 +162,7 @@ impl Ledger {
         self.write(US, [Frame::Facts(v1::BillingFacts { facts })]);
     }
 
-    /// Of tenant shop, in the month of `at`.
+    /// Returns the daily usage of tenant shop in the month of `at`.
     pub fn days(&self, origin: Origin, meter: Meter, at: u64) -> [Counted; 31] {
         let rows = self.books.days(SHOP, month(at));
         rows.iter()
@@ -190,8 +190,8 @@ impl Ledger {
         self.books.alarms(Timestamp(0)).into_iter().collect()
     }
 
-    /// What was added sums to the days, and these to the detail; windows and adjustments do too, on days that are sealed; and nothing
-    /// is told twice.
+    /// Checks that added usage sums to the daily totals, and those to the detailed totals. On sealed days, windows plus
+    /// adjustments must match too. No event may be emitted twice.
     pub fn check_laws(&self) {
         let (mut added, mut passed_on, mut ids) = (ByDay::new(), ByDay::new(), BTreeSet::new());
         let mut told = self.told.clone();

@@ -1,4 +1,4 @@
-//! What holds of any frames, however wrong.
+//! Property tests that must hold for any frames, however malformed.
 
 use meridian_ledger::Books;
 use meridian_rating::Meter;
@@ -90,7 +90,7 @@ proptest! {
         prop_assert!(shown <= ledger.books.alarms(Timestamp(0)).values().sum());
     }
 
-    /// Against a model that adds the level of every minute, wherever the seals fall.
+    /// Compares with a model that sums the level minute by minute, wherever the seals fall.
     #[test]
     fn storage_is_the_integral_of_what_is_kept(steps in vec((1..600_u64, 1..4_u64, 0..1_000_u64, 0..3_000_u64), 1..30)) {
         let (mut ledger, mut minute, mut kept, mut expected) = (Ledger::begun(), 0, [0; 4], [0; 31]);

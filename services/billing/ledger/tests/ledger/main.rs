@@ -1,4 +1,4 @@
-//! The ledger, as its users see it: frames in, usage and differences out.
+//! Integration tests that feed frames to the ledger and check the resulting usage and differences.
 
 mod cores;
 mod facts;

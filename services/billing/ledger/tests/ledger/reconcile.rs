@@ -1,11 +1,12 @@
-//! Each kind of difference is found where it is planted, and said once; what is ordinary is no alarm.
+//! Tests that each injected difference is found and reported once, and that normal events raise no alarm.
 
 use meridian_wire::v1;
 use meridian_wire::v1::usage_frame::Frame;
 
 use crate::kit::*;
 
-/// Hours from the first of March. In the first six us counts and stores 100 bytes each, but for what `plant` does to the last of them.
+/// Simulates 20 hours from 1 March. Region us counts and stores 100 bytes in each of the first six, and `inject` alters
+/// the sixth.
 fn hours(plant: impl FnOnce(&mut v1::NodeCounts, &mut v1::ShardReadings) -> Option<Frame>) -> Ledger {
     busy_hours(6, 6, plant)
 }
@@ -28,7 +29,7 @@ fn busy_hours(
     ledger
 }
 
-/// The only difference that there is.
+/// Asserts that there is exactly one difference, with the given check and text, and returns it.
 fn only(ledger: &Ledger, check: &str, words: &str) -> v1::UsageDifference {
     let [difference] = &ledger.differences()[..] else { panic!("{:#?}", ledger.differences()) };
     assert!(difference.check == check && difference.message.contains(words), "{difference:?}");

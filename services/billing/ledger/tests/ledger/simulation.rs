@@ -1,4 +1,4 @@
-//! After all that [`World`] does to reports, the sums are the truth, and nothing is an alarm.
+//! Tests that totals stay exact and no alarm is raised despite the faults that [`SimCluster`] injects.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ fn used(books: &Books, region: RegionId, meter: Meter, tenants: &[u32], months: 
     rows.flat_map(|row| row.days).sum::<Counted>().try_into().unwrap()
 }
 
-/// What a tenant's lanes have grown by: the region's own, or its copies.
+/// Returns the bytes appended to a tenant's local or mirrored lanes since metering began.
 fn grown(site: &Site, tenant: u32, own: bool) -> u64 {
     let lanes = site
         .lanes
@@ -44,7 +44,7 @@ fn grown(site: &Site, tenant: u32, own: bool) -> u64 {
     grown.sum()
 }
 
-/// The egress that killed boots had counted, and of which no report reached the log.
+/// Returns the egress that killed boots counted but never reported to the log.
 fn unreported(world: &World, site: &Site) -> u64 {
     let mut reports = BTreeMap::new();
     for (_, _, frame) in &site.log.frames {

@@ -1,4 +1,4 @@
-//! Usage as it is asked for.
+//! Tests usage queries: grouping, filters, visibility and paging.
 
 use meridian_rating::Day;
 use meridian_types::TenantId;
@@ -11,7 +11,7 @@ fn by(words: &str) -> v1::GetUsageRequest {
     v1::GetUsageRequest { by: words.split_whitespace().map(str::to_owned).collect(), ..Default::default() }
 }
 
-/// The rows that have the meter, as `KEY/KEY=COUNTED`.
+/// Returns the rows that have `meter`, formatted as `KEY/KEY=COUNTED`.
 fn seen(
     ledger: &Ledger,
     request: &v1::GetUsageRequest,

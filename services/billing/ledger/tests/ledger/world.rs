@@ -1,5 +1,7 @@
-//! Three regions of three nodes with the real cores, a second at a time. Reports are lost, doubled, delayed and reordered; nodes are
-//! killed and stopped; leaders and clerks change; a region is cut off, and one is restored without the tail of its lane.
+//! Simulates three regions of three nodes, second by second, using the real frame producers.
+//!
+//! Reports are lost, duplicated, delayed and reordered. Nodes are killed and stopped, and shard leaders and usage
+//! writers change. One region is partitioned, and one is restored without the tail of its lane.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -14,13 +16,13 @@ use meridian_wire::{Message as _, v1};
 
 use crate::kit::*;
 
-/// The month ends while it runs.
+/// The simulation starts shortly before the end of a month.
 pub const BEGIN: u64 = APRIL - 20 * MINUTE;
 const METERING: v1::Metering = v1::Metering { since_ms: BEGIN, window_ms: MINUTE };
-/// Seconds from the beginning. Then it is quiet, so that all is told.
+/// The seconds of traffic and faults. A quiet period follows, so that everything gets reported.
 const BUSY: u64 = 2_400;
 const QUIET: u64 = 900;
-/// Each stream, and the seconds in which it is made and deleted. The first is older than metering.
+/// Each stream's id, creation second and deletion second. The first stream predates metering.
 pub const STREAMS: [(u64, u64, Option<u64>); 4] =
     [(1, 0, None), (2, 0, None), (3, 0, Some(1_500)), (4, 700, None)];
 
@@ -36,11 +38,11 @@ struct Node {
     id: NodeId,
     boot: Boot,
     skew: u64,
-    /// It runs from this second on.
+    /// The second from which the node is running.
     up_at: u64,
     reporter: Reporter,
     unsent: Vec<v1::UsageFrame>,
-    /// What it has sent, and when.
+    /// The frames that the node has sent, with the second of each.
     sent: Vec<(u64, v1::UsageFrame)>,
 }
 
@@ -53,7 +55,7 @@ struct Leader {
 /// A region's lanes of system/usage.
 #[derive(Default)]
 pub struct Log {
-    /// With the second in which each frame was stored.
+    /// The stored frames, each with the second in which it was stored.
     pub frames: Vec<(Origin, u64, v1::UsageFrame)>,
     delayed: Vec<(u64, v1::UsageFrame)>,
     books: Books,
@@ -65,7 +67,7 @@ impl Log {
         self.frames.push((origin, second, frame));
     }
 
-    /// Says whether the publisher hears that it is stored.
+    /// Stores, delays or drops a frame at random. Returns whether the publisher gets an acknowledgement.
     fn publish(&mut self, origin: Origin, second: u64, frame: &v1::UsageFrame, dice: &mut Dice) -> bool {
         let fate = dice.below(10);
         match fate {
@@ -76,7 +78,7 @@ impl Log {
         fate > 2
     }
 
-    /// Each frame as an event.
+    /// Returns the frames as stream events.
     pub fn events(&self) -> Vec<(Origin, Offset, Vec<u8>)> {
         let lanes = self.frames.chunk_by(|one, other| one.0 == other.0);
         let events = lanes.flat_map(|lane| lane.iter().zip(0..));
@@ -86,12 +88,12 @@ impl Log {
 
 pub struct Site {
     pub origin: Origin,
-    /// What the region holds, by writer and stream.
+    /// The lanes that the region stores, by origin and stream.
     pub lanes: BTreeMap<(Origin, u64), v1::LaneReading>,
     pub log: Log,
     nodes: Vec<Node>,
     leaders: BTreeMap<ShardId, Leader>,
-    /// Its node, and since when.
+    /// The usage writer, with its node index and start second.
     clerk: Option<(usize, u64, Clerk)>,
 }
 
@@ -158,7 +160,7 @@ impl World {
         site.clerk.take_if(|_| self.dice.one_in(400));
     }
 
-    /// A node that stops keeps its last reports for its next start.
+    /// Stops or kills a node. A node that stops cleanly sends its final reports after it restarts.
     fn end(&mut self, site: usize, place: usize, down_for: u64, is_kill: bool) {
         let site = &mut self.sites[site];
         site.leaders.retain(|_, leader| leader.node != place);
@@ -263,7 +265,7 @@ impl Site {
         }
     }
 
-    /// What the shells do.
+    /// Runs the reporters, readers and usage writer for one second, as a real node does.
     fn write(&mut self, second: u64, facts: &[Arc<v1::BillingFact>], dice: &mut Dice) {
         let up: Vec<usize> = (0..3).filter(|node| self.nodes[*node].up_at <= second).collect();
         if up.is_empty() {

@@ -1,4 +1,4 @@
-//! Answers BillingService: each call by the gateway's function of the same name.
+//! Implements `BillingService` by delegating each RPC to the `Gateway` method of the same name.
 
 use meridian_wire::v1;
 use tonic::{Request, Response, Status};

@@ -1,4 +1,4 @@
-//! The calls about budgets.
+//! Budget RPCs.
 
 use meridian_metadata::catalog::BillingChange;
 use meridian_rating::{Decimal, parse_amount};
@@ -8,7 +8,7 @@ use super::requests::{PAGE, bad_token, given, invalid, page};
 use crate::billing::sight::sight;
 use crate::billing::state::Billing;
 
-/// So many budgets are computed at one look into the books: nothing is added to those meanwhile.
+/// Number of budgets evaluated per ledger read lock, which blocks ledger updates.
 const AT_ONCE: usize = 100;
 
 impl Billing {
@@ -59,7 +59,7 @@ impl Billing {
         Ok(v1::ListBudgetsResponse { budgets, next_page_token })
     }
 
-    /// What is spent of budgets, each with the id of its organisation.
+    /// Computes the current spend of each budget. Each budget is paired with its organisation's id.
     pub(super) async fn standings(
         &self,
         budgets: Vec<(u64, v1::Budget)>,

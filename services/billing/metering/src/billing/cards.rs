@@ -1,4 +1,4 @@
-//! The calls about rate cards. A card is read and checked here, as the catalog reads none.
+//! Rate card RPCs. Cards are parsed and validated here, because the catalog treats them as opaque text.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -14,14 +14,13 @@ use super::sight::Sight;
 use crate::billing::sight::sight;
 use crate::billing::state::Billing;
 
-/// The most cards of a page.
 const PAGE: u32 = 50;
 
 fn refused(reason: Reason, name: &str, error: impl Display) -> ApiError {
     ApiError::new(reason, format!("rate card {name}: {error}"))
 }
 
-/// Refuses a text that would have billed a sealed month otherwise.
+/// Rejects a card that would change the prices of an already sealed month.
 fn check_sealed(known: &CardRow, new: &Card) -> Result<(), ApiError> {
     if known.sealed_through.is_empty() {
         return Ok(());
@@ -32,7 +31,7 @@ fn check_sealed(known: &CardRow, new: &Card) -> Result<(), ApiError> {
     old.same_through(new, billed).map_err(|error| refused(Reason::MonthSealed, name, error))
 }
 
-/// Refuses a price for a region that is not there: what was meant would be free.
+/// Rejects a price for an unknown region, because a misspelt name would leave the intended region free of charge.
 fn check_regions(name: &str, prices: &Card, there: &[String]) -> Result<(), ApiError> {
     let Some(unknown) = prices.regions().into_iter().find(|region| there.iter().all(|one| one != region))
     else {
@@ -111,7 +110,8 @@ impl Billing {
         Ok(v1::ListRateCardsResponse { rate_cards, next_page_token })
     }
 
-    /// A version that only the books have. Owners see those that their invoices name: others may have been made for somebody else.
+    /// Looks up an old card version, which only the ledger has. Owners see only the versions on their invoices, as
+    /// others may have been written for another customer.
     async fn past_card(
         &self,
         sight: Sight,

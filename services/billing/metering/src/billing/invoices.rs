@@ -1,4 +1,4 @@
-//! The calls that show invoices and prove them.
+//! RPCs that return invoices and verify them against the ledger.
 
 use meridian_access::Resource;
 use meridian_invoice::Explanation;
@@ -11,7 +11,7 @@ use crate::billing::sight::sight;
 use crate::billing::state::Billing;
 use meridian_reads::own_replicas::blocking;
 
-/// Whether a sealed invoice or credit note is what a list asks for, and the caller's to see.
+/// Whether a sealed invoice or credit note matches the request's filters and is visible to the caller.
 fn is_listed(invoice: &v1::Invoice, request: &v1::ListInvoicesRequest, sight: &Sight) -> bool {
     let fits = |asked: &str, own: &str| asked.is_empty() || asked == own;
     sight.owns(invoice.organisation_id)
@@ -19,7 +19,8 @@ fn is_listed(invoice: &v1::Invoice, request: &v1::ListInvoicesRequest, sight: &S
         && fits(&request.month, &invoice.month)
 }
 
-/// A page's token is the number of its first row, so those that are sealed meanwhile move nothing.
+/// Returns one page of invoices. The token is the number of the page's first invoice, so newly sealed invoices do not
+/// shift pages.
 fn list(
     books: &Books,
     request: &v1::ListInvoicesRequest,
@@ -45,10 +46,10 @@ fn list(
 }
 
 impl Billing {
-    /// Runs `f` on the invoice that a request names, and on the books that it was found in.
+    /// Runs `f` on the requested invoice and the ledger that contains it.
     ///
     /// # Errors
-    /// PERMISSION_DENIED for one that is not the caller's, whether it is there or not.
+    /// PERMISSION_DENIED if the invoice is not the caller's, whether or not it exists.
     async fn with_invoice<T: Send + 'static>(
         &self,
         named: Option<v1::InvoiceRef>,
@@ -74,7 +75,7 @@ impl Billing {
                 Err(error) => sight.is_of_all().then_some(Err(error)),
             });
         found.await?.unwrap_or_else(|| {
-            // The grant may have come meanwhile.
+            // The caller may have been granted access in the meantime.
             self.gateway().may(&Resource::Cluster)?;
             Err(ApiError::new(
                 Reason::NotReady,
@@ -103,7 +104,7 @@ impl Billing {
             Ok((invoice, notes))
         });
         let (invoice, credit_notes) = found.await?;
-        // A long file is not to hold up the books.
+        // Render outside the ledger lock, because a large file takes time.
         blocking(move || {
             let file = meridian_invoice::render(&invoice, format);
             let mut answer =

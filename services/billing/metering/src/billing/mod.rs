@@ -1,7 +1,6 @@
-//! BillingService: what is agreed, as rows of the catalog, and what is used and owed, from the books.
+//! `BillingService`: stores billing terms in the catalog, and reads usage and charges from the ledger.
 //!
-//! Flows in: callers' requests. Flows out: proposals for the catalog, and answers. Must never compute an amount itself, or show
-//! somebody what is another's.
+//! This module never computes amounts itself, and never shows a caller another customer's data.
 
 pub mod billing_service;
 mod budgets;

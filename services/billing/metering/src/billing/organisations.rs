@@ -1,4 +1,4 @@
-//! The calls about organisations.
+//! Organisation RPCs.
 
 use meridian_metadata::catalog::{BillingChange, check_organisation};
 use meridian_wire::{ApiError, v1};
@@ -14,7 +14,7 @@ impl Billing {
         request: v1::PutOrganisationRequest,
     ) -> Result<v1::PutOrganisationResponse, ApiError> {
         let organisation = given(request.organisation, "organisation")?;
-        // The catalog refuses it, too, but every node would have logged it.
+        // The catalog also rejects an invalid organisation, but only after every node has logged the command.
         check_organisation(&organisation)?;
         let (name, expected_version) = (organisation.name.clone(), request.expected_version);
         let done =

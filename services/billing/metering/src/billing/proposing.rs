@@ -1,4 +1,4 @@
-//! Changes of billing in the catalog. Whoever is answered finds the change at every node in reach.
+//! Commits billing changes to the catalog. When a call returns, its change is visible on every reachable node.
 
 use std::time::Duration;
 
@@ -9,16 +9,16 @@ use tokio::time::Instant;
 
 use crate::billing::state::Billing;
 
-/// For how long a change is tried again that others keep overtaking, and the longest pause between two tries, in milliseconds.
+/// Total time for which a change is retried after version conflicts.
 const TRIED_FOR: Duration = Duration::from_secs(20);
 const PAUSE_MS: u64 = 100;
 
-/// What the catalog has done.
+/// The result of a committed billing change.
 #[derive(Clone, Copy)]
 pub(super) struct Done {
-    /// False: it was so.
+    /// `false` if the change was a no-op.
     pub changed: bool,
-    /// Of invoices or a credit note: the count in the number of the first.
+    /// Sequence number of the first invoice or credit note that the change issued.
     pub first_number: u64,
 }
 
@@ -65,7 +65,8 @@ impl Billing {
         Ok(v1::RestoreInvoiceNumbersResponse { changed: self.change_billing(change, None).await?.changed })
     }
 
-    /// Takes something away. False: it was not there, as nothing is below the feature level, which is not raised for that.
+    /// Commits a deletion, and returns `false` if the object did not exist. Below the billing feature level nothing
+    /// exists, so the level is not raised.
     pub(super) async fn drop_billing(&self, change: BillingChange) -> Result<bool, ApiError> {
         self.check_readable()?;
         if !self.catalog().state().has_level(FeatureLevel::Billing) {
@@ -75,13 +76,14 @@ impl Billing {
     }
 }
 
-/// Sending the same again is safe for every call of the service.
+/// Returns an error that asks the client to retry. Every `BillingService` call is safe to retry.
 pub(super) fn again(why: &str) -> ApiError {
     ApiError::new(Reason::CatalogUnavailable, format!("{why}; retry the request"))
         .retry_after(Duration::from_secs(1))
 }
 
-/// Runs what reads the terms and proposes under their version, until no other change has come in between.
+/// Retries `attempt` while it fails with VERSION_CONFLICT. Each attempt reads the billing terms and proposes a change
+/// against their version.
 pub(super) async fn until_not_overtaken<T, F>(attempt: impl Fn() -> F) -> Result<T, ApiError>
 where
     F: Future<Output = Result<T, ApiError>>,
@@ -97,7 +99,7 @@ where
                 "the request kept conflicting with concurrent changes to organisations, rate cards or invoices",
             ));
         }
-        // Those that lost together are not to meet again.
+        // Jitter keeps conflicting callers from colliding again.
         tokio::time::sleep(Duration::from_millis(rand::random_range(0..PAUSE_MS))).await;
     }
 }

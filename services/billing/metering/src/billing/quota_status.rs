@@ -1,4 +1,4 @@
-//! How a quota stands, as this node knows.
+//! Reports the usage of a quota, as this node sees it.
 
 use meridian_access::PrincipalName;
 use meridian_types::TenantName;
@@ -6,7 +6,7 @@ use meridian_wire::v1;
 
 use crate::billing::state::Billing;
 
-/// The limits that the catalog decides, and of which nothing is left.
+/// Returns the names of the catalog-enforced limits that are exhausted.
 fn used_up(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
     let both =
         [("streams", quota.streams.zip(used.streams)), ("partitions", quota.partitions.zip(used.partitions))];
@@ -14,7 +14,7 @@ fn used_up(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
     full.map(|(name, _)| name.to_owned()).collect()
 }
 
-/// What is used of a quota of the catalog, and which of its limits are reached.
+/// Returns a quota's usage and the limits that have been reached.
 pub(crate) fn quota_standing(billing: &Billing, quota: &v1::Quota) -> v1::QuotaStanding {
     let (state, accounts) = (billing.catalog().state(), billing.gateway().quota_table().accounts());
     let tenant = TenantName::new(quota.tenant.as_str()).ok();
@@ -31,7 +31,7 @@ pub(crate) fn quota_standing(billing: &Billing, quota: &v1::Quota) -> v1::QuotaS
         ..v1::Quota::default()
     };
     let mut reached = used_up(quota, &used);
-    // The table may be a moment behind the catalog.
+    // The quota table may briefly lag behind the catalog.
     let allowances = account.into_iter().flat_map(|account| account.allowances());
     for allowance in allowances.filter(|allowance| allowance.which.of(quota).is_some()) {
         let standing = allowance.standing();

@@ -1,4 +1,4 @@
-//! The calls about quotas. What keeps callers within them is `crate::quotas`.
+//! Quota RPCs. Enforcement is in `crate::quotas`.
 
 use meridian_access::PrincipalName;
 use meridian_metadata::catalog::{BillingChange, QuotaHolder};
@@ -10,7 +10,8 @@ use crate::billing::quota_status::quota_standing;
 use crate::billing::sight::sight;
 use crate::billing::state::Billing;
 
-/// Where a quota stands in the list: tenants by name, then principals. No tenant's name has a colon, and every principal's has.
+/// Orders quotas by holder: tenants by name, then principals. Principal names always contain a colon, and tenant names
+/// never do.
 fn place(name: &str) -> (bool, &str) {
     (name.contains(':'), name)
 }
@@ -19,7 +20,7 @@ fn holder(quota: &v1::Quota) -> &str {
     if quota.tenant.is_empty() { &quota.principal } else { &quota.tenant }
 }
 
-/// The quotas that a caller sees, in the order of the list: all, or one holder's.
+/// Returns the quotas that the caller can see, in list order, optionally for one holder only.
 fn seen<'a>(sight: &'a Sight, only: Option<&QuotaHolder>) -> Vec<&'a v1::Quota> {
     let (state, billing) = (&sight.state, sight.state.billing());
     let of_tenant = |id| billing.tenant_quota(id).filter(|_| sight.views_or_owns(id));

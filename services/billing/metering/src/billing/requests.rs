@@ -1,11 +1,11 @@
-//! What the calls have alike: months, pages, and how a bad request is told.
+//! Helpers shared by the billing RPCs: month parsing, pagination and argument errors.
 
 use meridian_rating::Month;
 use meridian_wire::{ApiError, Message, Reason};
 
 use meridian_transport::pages::PageRoom;
 
-/// The most rows of a page, unless a call says otherwise.
+/// Maximum number of rows per page, for RPCs without their own limit.
 pub(super) const PAGE: u32 = 1000;
 
 pub(super) fn invalid(message: impl Into<String>) -> ApiError {
@@ -16,7 +16,7 @@ pub(super) fn bad_token() -> ApiError {
     invalid("invalid page_token: use the token from the previous page of this list")
 }
 
-/// What a request cannot do without.
+/// Unwraps a required request field, or fails with INVALID_ARGUMENT.
 pub(super) fn given<T>(field: Option<T>, what: &str) -> Result<T, ApiError> {
     field.ok_or_else(|| invalid(format!("invalid request: the `{what}` field is required")))
 }
@@ -25,7 +25,7 @@ pub(super) fn read_month(text: &str) -> Result<Month, ApiError> {
     text.parse::<Month>().map_err(|error| invalid(error.to_string()))
 }
 
-/// The first rows, as many as are asked for and fit an answer, and the token of the next one if there is any.
+/// Returns as many rows as were requested and fit in a response, plus the token of the next row, if any.
 pub(super) fn page<T: Message>(
     rows: impl Iterator<Item = T>,
     (asked, most): (u32, u32),

@@ -1,7 +1,7 @@
-//! The calls that make invoices and credit notes: computed from the books here, and numbered by the catalog.
+//! RPCs that issue invoices and credit notes. They are computed here from the ledger, and numbered by the catalog.
 //!
-//! The version of the terms is read before the books, which then have all facts up to it. If the catalog still has that version, nothing
-//! that the computation depends on has changed since.
+//! The version of the billing terms is read before the ledger, which then has all facts up to that version. If the
+//! catalog still has that version, no input of the computation has changed.
 
 use std::sync::Arc;
 
@@ -19,33 +19,33 @@ use super::requests::invalid;
 use super::usage::metered_regions;
 use crate::billing::state::Billing;
 
-/// Invoices are put into one command until they have so many bytes: the catalog's other changes wait behind it.
+/// Invoices are added to one command until it reaches this size, because other catalog changes queue behind it.
 const COMMAND_BYTES: usize = 512 * 1024;
-/// What is left for the last one, if the command is to be taken.
+/// Maximum size of one invoice, so that the last invoice still fits in the catalog's command size limit.
 const INVOICE_BYTES: usize = BILLING_COMMAND_BYTES - COMMAND_BYTES - 64 * 1024;
-/// So many organisations are billed at one look into the books: nothing is added to those meanwhile.
+/// Maximum number of organisations billed per ledger read lock, which blocks ledger updates.
 const AT_ONCE: usize = 500;
 
-/// What one call is to seal.
+/// The validated parameters of a `SealInvoices` call.
 struct Wanted {
     month: Month,
-    /// Empty: all that have a rate card.
+    /// Empty to seal every organisation that has a rate card.
     organisation: String,
     early: bool,
     is_final: bool,
 }
 
-/// What one command seals.
+/// The invoices that one catalog command seals.
 #[derive(Default)]
 struct Round {
     invoices: Vec<v1::Invoice>,
     sealed_before: Vec<String>,
     left_out: Vec<String>,
-    /// The organisation that the next round begins with; none: there is no more.
+    /// The first organisation of the next batch, or `None` if this batch is the last.
     next: Option<String>,
 }
 
-/// Refuses a month that only this node's clock has reached: months are sealed in order, and for ever.
+/// Rejects a month that has started only by this node's clock. Months are sealed in order and permanently.
 fn check_begun(state: &Catalog, books: &Books, month: Month) -> Result<(), ApiError> {
     let since = state.billing().metering().map(|metering| Timestamp(metering.since_ms));
     let mut reached = state.regions().map(|region| books.watermark(region.id)).chain(since);
@@ -59,7 +59,7 @@ fn check_begun(state: &Catalog, books: &Books, month: Month) -> Result<(), ApiEr
     Err(ApiError::new(Reason::MonthOpen, message))
 }
 
-/// Refuses a month of which some region may still book usage.
+/// Rejects a month for which some region may still record usage.
 fn check_over(state: &Catalog, books: &Books, month: Month) -> Result<(), ApiError> {
     let Some(region) = metered_regions(state).find(|region| books.watermark(region.id) < month.end()) else {
         return Ok(());
@@ -88,7 +88,7 @@ fn check_size(invoice: v1::Invoice) -> Result<v1::Invoice, ApiError> {
 }
 
 impl Wanted {
-    /// Of the organisations from a name on.
+    /// Builds the next batch of invoices, starting at `first_organisation`.
     fn round(&self, state: &Catalog, books: &Books, from: &str, at: Timestamp) -> Result<Round, ApiError> {
         check_begun(state, books, self.month)?;
         let over = check_over(state, books, self.month);
@@ -109,7 +109,8 @@ impl Wanted {
             }
             match round.add(books, row, self, &over, at) {
                 Ok(more) => bytes += more,
-                // It may have had one in that month, so it was tried.
+                // Skip silently. An organisation without a rate card is tried only because it may have had one in that
+                // month.
                 Err(error)
                     if error.reason == Reason::BadRateCard && row.organisation.rate_card.is_empty() => {}
                 Err(error) => round.left_out.push(format!("{name}: {}", error.message)),
@@ -120,7 +121,7 @@ impl Wanted {
 }
 
 impl Round {
-    /// Adds an organisation's invoice, and tells how many bytes that is.
+    /// Adds an organisation's invoice to the batch and returns its encoded size.
     fn add(
         &mut self,
         books: &Books,
@@ -192,13 +193,13 @@ impl Billing {
         Ok(answer)
     }
 
-    /// Its invoices come back as the answer has them.
+    /// Builds and commits one batch. The returned invoices are numbered summaries, ready for the response.
     async fn seal_round(&self, wanted: Arc<Wanted>, from: String) -> Result<Round, ApiError> {
         let (state, at) = (self.catalog().state(), self.clock().now());
         let under = state.billing().terms_version();
         let mut round =
             self.meter().with_books(move |books| wanted.round(&state, books, &from, at)).await??;
-        // They are of one look into the books, so they have one cut.
+        // All invoices come from one ledger read, so they share a cut.
         let Some(first) = round.invoices.first() else { return Ok(round) };
         self.meter().until_cut_is_safe(first.cut.as_ref()).await?;
         let told = |invoice| v1::Invoice { cut: None, ..meridian_invoice::summary(invoice) };

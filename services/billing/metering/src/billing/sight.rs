@@ -1,4 +1,7 @@
-//! What a caller sees: all, if it bills; else the organisations that it owns, and the use of the tenants that it may view.
+//! Decides which billing data a caller can see.
+//!
+//! Billing managers see everything. Other callers see the organisations that they own and the usage of the tenants that
+//! they may view.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,22 +13,24 @@ use meridian_wire::ApiError;
 
 use crate::billing::state::Billing;
 
-/// See the module. It is of one call, and of the catalog as that found it.
+/// The billing data visible to one call, based on a catalog snapshot.
 #[derive(Clone)]
 pub(super) struct Sight {
     pub state: Arc<Catalog>,
-    /// None: it sees all.
+    /// `None` if the caller can see everything.
     only: Option<Only>,
 }
 
 #[derive(Clone)]
 struct Only {
     principal: PrincipalName,
-    /// By their ids: another of the same name is another's.
+    /// Tracked by id, because a recreated organisation of the same name may belong to someone else.
     owned: BTreeSet<u64>,
     views_all: bool,
 }
 
+/// Returns the caller's view of the billing data.
+///
 /// # Errors
 /// NOT_READY.
 pub(super) fn sight(billing: &Billing) -> Result<Sight, ApiError> {
@@ -45,12 +50,13 @@ impl Sight {
         self.only.is_none()
     }
 
-    /// Whether it sees all that is of an organisation.
+    /// Whether the caller can see all data of the organisation.
     pub fn owns(&self, organisation: u64) -> bool {
         self.only.as_ref().is_none_or(|only| only.owned.contains(&organisation))
     }
 
-    /// The organisations that it sees, from a name on; only the one that is `named`, unless that is empty.
+    /// Returns the visible organisations from `start_name` on, or only the one called `name_filter` if that is not
+    /// empty.
     pub fn organisations<'a>(
         &'a self,
         from: &str,
@@ -61,7 +67,7 @@ impl Sight {
             .filter(|row| self.owns(row.organisation.id))
     }
 
-    /// Whether it may view a tenant, whoever's that is.
+    /// Whether the caller may view the tenant, regardless of its organisation.
     pub fn views(&self, tenant: TenantId) -> bool {
         let Some(only) = self.only.as_ref().filter(|only| !only.views_all) else { return true };
         self.state.tenant(tenant).is_some_and(|row| {
@@ -70,13 +76,13 @@ impl Sight {
         })
     }
 
-    /// The same, or it owns the organisation that has the tenant now.
+    /// Whether the caller may view the tenant, or owns the organisation that it currently belongs to.
     pub fn views_or_owns(&self, tenant: TenantId) -> bool {
         let organisation = self.state.billing().organisation_of(tenant);
         organisation.is_some_and(|row| self.owns(row.organisation.id)) || self.views(tenant)
     }
 
-    /// Whether it sees a principal's quota: everybody sees their own.
+    /// Whether the caller can see the principal's quota. Every principal can see its own.
     pub fn knows(&self, principal: &PrincipalName) -> bool {
         self.only.as_ref().is_none_or(|only| only.principal == *principal)
     }

@@ -1,4 +1,4 @@
-//! The calls about metering, what was used, what it costs, and whether all counts agree.
+//! RPCs for metering, usage, cost and reconciliation.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::billing::sight::sight;
 use crate::billing::state::Billing;
 use crate::usage::writing::not_metered;
 
-/// The regions that seal windows: one without nodes has nobody to do that, and no usage.
+/// Returns the regions that seal usage windows. A region without nodes seals none and has no usage.
 pub(super) fn metered_regions(state: &Catalog) -> impl Iterator<Item = &Arc<RegionRow>> {
     state.regions().filter(|region| state.nodes().any(|node| node.region == region.id))
 }
@@ -26,7 +26,7 @@ fn watermarks(state: &Catalog, books: &Books) -> Vec<v1::RegionWatermark> {
     metered_regions(state).map(of).collect()
 }
 
-/// All checks of a month.
+/// Runs all reconciliation checks for a month.
 fn reconciliation(books: &Books, month: Month) -> v1::GetReconciliationResponse {
     let mut found = books.reconciliation(month);
     meridian_invoice::reconcile(books, month, &mut found);
@@ -38,14 +38,14 @@ impl Billing {
         Month::of(self.clock().now())
     }
 
-    /// The month that a request names, or else the present one.
+    /// Parses the requested month. An empty string means the current month.
     ///
     /// # Errors
-    /// NOT_METERED. INVALID_ARGUMENT: it is none, or one that can have no usage.
+    /// NOT_METERED. INVALID_ARGUMENT if the month is malformed, in the future, or before metering started.
     pub(super) fn metered_month(&self, state: &Catalog, text: &str) -> Result<Month, ApiError> {
         let since = state.billing().metering().ok_or_else(not_metered)?.since_ms;
         let first = Month::of(Timestamp(since));
-        // The node that began it may have had a clock ahead of this one's.
+        // The node that started metering may have a clock that is ahead of this node's.
         let present = self.present_month().max(first);
         let month = if text.is_empty() { present } else { read_month(text)? };
         if month > present {
@@ -95,7 +95,7 @@ impl Billing {
             let owns = |tenant, day| books.facts().owner(tenant, day).is_some_and(|id| sight.owns(id));
             let usage =
                 books.usage(&request, month, &|tenant, day| sight.views(tenant) || owns(tenant, day))?;
-            // The books would wait for a region that has no nodes any more.
+            // Override the ledger's value, which would wait for regions that no longer have nodes.
             let sealed = metered_regions(&sight.state).map(|region| books.watermark(region.id).0);
             Ok(v1::GetUsageResponse { sealed_through_ms: sealed.min().unwrap_or_default(), ..usage })
         };

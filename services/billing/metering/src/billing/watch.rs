@@ -1,4 +1,6 @@
-//! The gauges of budgets, prices and differences. Each region's clerk shows them, as it has the books at hand anyway.
+//! Exports gauges for budgets, unpriced organisations and reconciliation differences.
+//!
+//! Each region's usage writer exports them, because it already has the ledger loaded.
 
 use std::time::Duration;
 
@@ -11,31 +13,32 @@ use tokio::time::Instant;
 use crate::billing::state::Billing;
 use meridian_transport::metrics::{BudgetLabel, CheckLabel};
 
-/// How often a node looks whether it is the clerk.
+/// Interval at which a node checks whether it is the usage writer.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The gauges are computed once a window, and at least so often.
+/// The gauges are refreshed once per metering window, and at least this often.
 const COMPUTE_EVERY: Duration = Duration::from_secs(60);
-/// But the pause is so many times as long as computing them took, up to a limit: most of that time may have been waiting.
+/// The refresh interval is at least this multiple of the last computation's duration. The result is capped by
+/// `MAX_BACKOFF`, as most of that duration may have been waiting.
 const REST: u32 = 20;
 const LONGEST_REST: Duration = Duration::from_secs(600);
-/// So many budgets have series.
+/// Maximum number of budgets that get their own metric series.
 const BUDGETS: usize = 1000;
-/// So many organisations are rated at one look into the books.
+/// Number of organisations rated per ledger read lock.
 const AT_ONCE: usize = 200;
 const DAY_MS: u64 = 24 * 3600 * 1000;
-/// Each has a series, also where nothing differs.
+/// Reconciliation checks. Each always has a series, even with no differences.
 const CHECKS: [&str; 4] = ["gateways", "regions", "reports", "invoices"];
 
-/// What the gauges show. By default: nothing.
+/// The values of the billing gauges. The default exports no series.
 #[derive(Default)]
 struct Gauges {
-    /// How much is spent, and the threshold that is reached.
+    /// For each budget, the spent ratio and the threshold reached.
     budgets: Vec<(BudgetLabel, f64, f64)>,
     unpriced: Option<u64>,
     differences: Vec<(CheckLabel, u64)>,
 }
 
-/// Those that are nearest to their amounts. Floats are for gauges alone.
+/// Returns the budgets with the highest spent ratio. Floats are used only for gauges.
 fn nearest(standings: Vec<v1::BudgetStanding>) -> Vec<(BudgetLabel, f64, f64)> {
     let ratios = standings.into_iter().filter_map(|standing| {
         let v1::Budget { organisation, name, amount, .. } = standing.budget?;
@@ -48,7 +51,7 @@ fn nearest(standings: Vec<v1::BudgetStanding>) -> Vec<(BudgetLabel, f64, f64)> {
     ratios
 }
 
-/// By check. Invoices are mostly sealed in the month after theirs.
+/// Counts alarms per check. Includes the previous month, because invoices are usually sealed in the following month.
 fn differences(books: &Books, now: Timestamp) -> Vec<(CheckLabel, u64)> {
     let mut alarms = books.alarms(Timestamp(now.0.saturating_sub(DAY_MS)));
     for month in [Month::of(now).previous(), Month::of(now)] {
@@ -62,7 +65,7 @@ fn differences(books: &Books, now: Timestamp) -> Vec<(CheckLabel, u64)> {
     CHECKS.map(of).into()
 }
 
-/// Keeps the gauges for as long as the node runs.
+/// Refreshes the billing gauges for as long as the node runs.
 pub async fn keep_watching_budgets(billing: Billing) {
     let mut due = Instant::now();
     loop {
@@ -77,7 +80,7 @@ pub async fn keep_watching_budgets(billing: Billing) {
         if began < due {
             continue;
         }
-        // Where the books cannot be read the last values stay: an alert is not to end for that.
+        // Keep the last values if the ledger is unreadable, so that a firing alert does not resolve.
         match billing_gauges(&billing).await {
             Ok(gauges) => {
                 show_billing(&billing, gauges);

@@ -1,4 +1,4 @@
-//! What a node has read of the usage stream, and how the tasks of metering are asked for something.
+//! Holds the ledger that a node has built from the usage stream, and the signals for its metering tasks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,34 +10,35 @@ use meridian_wire::ApiError;
 use tokio::sync::{Mutex, RwLock, watch};
 use tokio_util::sync::CancellationToken;
 
-/// What it came to when the stream was last read to its end.
+/// The result of reading the usage stream to its end.
 #[derive(Clone, Debug, Default)]
 pub struct BooksPass {
-    /// It began after so many were asked for.
+    /// Number of sync requests made before this sync began.
     pub asked: u64,
-    /// The last fact that the books have.
+    /// Number of the last fact in the ledger.
     pub facts: u64,
     /// The watermark of this region.
     pub sealed: Timestamp,
-    /// The regions whose lanes could not be read to their ends, and why.
+    /// The regions whose lanes could not be read to the end, with the error for each.
     pub unread: BTreeMap<RegionId, ApiError>,
 }
 
-/// See the module.
+/// The ledger and the signals shared by the metering tasks.
 #[derive(Default)]
 pub struct Bookkeeping {
-    /// Empty until somebody needs them. One task writes them.
+    /// Empty until first needed. Only one task writes to it.
     pub books: Arc<RwLock<Books>>,
-    /// How often a pass over the stream was asked for.
+    /// Number of times a ledger sync has been requested.
     pub asked: watch::Sender<u64>,
-    /// The last one.
+    /// The result of the most recent sync.
     pub passed: watch::Sender<BooksPass>,
-    /// Held while the stream is folded from its beginning for a caller: that takes as much memory as the books.
+    /// Held while a ledger is rebuilt from the start of the stream for a caller, which takes as much memory as the main
+    /// ledger.
     pub folding_anew: Arc<Mutex<()>>,
-    /// Whether this node is its region's clerk.
+    /// Whether this node is its region's usage writer.
     pub is_clerk: AtomicBool,
-    /// No caller is served any more: the last report is due.
+    /// Cancelled when the node has stopped serving callers and must send its final usage report.
     pub last_is_due: CancellationToken,
-    /// It is in the log, or saved.
+    /// Cancelled when the final usage report is in the log or saved to disk.
     pub last_is_told: CancellationToken,
 }

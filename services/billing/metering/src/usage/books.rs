@@ -1,4 +1,4 @@
-//! The books of a node: read from its first need on, kept up by one task, and lent to whoever asks.
+//! The node's usage ledger, loaded on first use, kept up to date by one task and shared with callers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,18 +17,20 @@ use crate::usage::meter::UsageMeter;
 use crate::usage::writing::{AGAIN, Metered, not_metered};
 use meridian_reads::own_replicas::blocking;
 
-/// How long a caller waits for the books: an election is over by then.
+/// How long a caller waits for the ledger. Long enough to outlast an election.
 const READ_WITHIN: Duration = Duration::from_secs(8);
-/// How often they are read on for a caller that waits for something.
+/// How often the ledger is refreshed while a caller is waiting.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// How often they are where nobody asks, so that the next caller has little to wait for.
+/// How often the ledger is refreshed without callers, so that the next caller has little to wait for.
 const UNASKED_EVERY: Duration = Duration::from_secs(10);
 
 impl UsageMeter {
-    /// Runs `f`, beside the runtime, on books that have all that the region holds, and all facts that this node's catalog knows.
+    /// Runs `f` on a blocking thread once the ledger has all usage stored in this region and all billing facts in this
+    /// node's catalog.
     ///
     /// # Errors
-    /// NOT_METERED. NOT_READY: they are not so far within some seconds. DAMAGED.
+    /// NOT_METERED if metering is off. NOT_READY if the ledger does not catch up within `READ_TIMEOUT`. DAMAGED if the
+    /// usage stream is damaged.
     pub(crate) async fn with_books<T: Send + 'static>(
         &self,
         f: impl FnOnce(&Books) -> T + Send + 'static,
@@ -58,10 +60,10 @@ impl UsageMeter {
         Err(ApiError::new(Reason::NotReady, format!("{why}; try again")).retry_after(AGAIN))
     }
 
-    /// Runs `f` on the books as they are.
+    /// Runs `f` on the ledger without refreshing it.
     ///
     /// # Errors
-    /// The node stops.
+    /// Fails if the node is stopping.
     pub(super) async fn in_books<T: Send + 'static>(
         &self,
         f: impl FnOnce(&Books) -> T + Send + 'static,
@@ -70,7 +72,7 @@ impl UsageMeter {
         blocking(move || Ok(f(&books))).await
     }
 
-    /// Waits for a pass over the stream that begins after this call. Callers that wait together share one.
+    /// Waits for a pass over the usage stream that starts after this call. Concurrent callers share one pass.
     pub(super) async fn read_books(&self) -> BooksPass {
         let mut asked = 0;
         self.bookkeeping().asked.send_modify(|all| {
@@ -78,12 +80,12 @@ impl UsageMeter {
             asked = *all;
         });
         let mut passed = self.bookkeeping().passed.subscribe();
-        // It cannot fail: the sender lives as long as this.
+        // This cannot fail, because `self` owns the sender.
         let pass = passed.wait_for(|pass| pass.asked >= asked).await;
         pass.map(|pass| pass.clone()).unwrap_or_default()
     }
 
-    /// Reads the stream for ever, once somebody has asked.
+    /// Reads the usage stream into the ledger, starting at the first request. Never returns.
     pub(super) async fn keep_books(&self, metered: &Metered) {
         let bookkeeping = self.bookkeeping();
         let mut asks = bookkeeping.asked.subscribe();
@@ -102,7 +104,8 @@ impl UsageMeter {
         }
     }
 
-    /// More has come of a past incarnation. The new books are made beside the old ones: nobody is to see a part of them.
+    /// Rebuilds the ledger after late frames from a past incarnation. The new ledger is built separately, so that
+    /// callers never see a partial one.
     async fn begin_books_anew(&self, metered: &Metered) -> BTreeMap<RegionId, ApiError> {
         tracing::info!("received usage that predates a region's restore; rebuilding the ledger");
         let anew = Arc::default();
@@ -112,16 +115,17 @@ impl UsageMeter {
         if unread.is_empty() {
             let mut new = anew.write_owned().await;
             std::mem::swap(&mut *self.bookkeeping().books.write().await, &mut *new);
-            // To free the old ones takes a while.
+            // Freeing the old ledger is slow.
             tokio::task::spawn_blocking(move || drop(new));
         }
-        // Else the next pass begins anew again, and until then the old books are of no region's present.
+        // After a failure the next pass rebuilds again. Until then the old ledger is stale, so report the error for
+        // every region.
         let failed = unread.values().next().cloned();
         let regions: Vec<RegionId> = self.catalog().state().regions().map(|region| region.id).collect();
         regions.into_iter().filter_map(|region| Some((region, failed.clone()?))).collect()
     }
 
-    /// Reads all lanes to their ends. Of which regions that could not be done; none: the books must begin anew.
+    /// Reads all lanes to their ends and returns the errors by region. Returns `None` if the ledger must be rebuilt.
     async fn read_regions(
         &self,
         metered: &Metered,
@@ -139,7 +143,7 @@ impl UsageMeter {
         Some(unread)
     }
 
-    /// A region's incarnations, in their order. False: the books must begin anew.
+    /// Reads the lanes of a region's incarnations in order. Returns `false` if the ledger must be rebuilt.
     async fn read_region(
         &self,
         metered: &Metered,
@@ -150,7 +154,7 @@ impl UsageMeter {
             self.check_in_reach(lane)?;
             let (mut next, mut until) = (books.read().await.next(lane.origin), Offset(u64::MAX));
             while let Some(part) = self.usage_part(lane, next, until).await? {
-                // What is written meanwhile is the next pass's.
+                // Frames written during this pass are left for the next one.
                 (next, until) = (part.next, until.min(part.end));
                 let mut books = books.clone().write_owned().await;
                 let fold =
@@ -163,7 +167,8 @@ impl UsageMeter {
         Ok(true)
     }
 
-    /// Fails at once where a read would wait for a holder: the other lanes, and the clerk, are not to wait with it.
+    /// Fails immediately if the lane has no reachable replica, so that the other lanes and the usage writer are not
+    /// blocked.
     fn check_in_reach(&self, lane: Lane) -> Result<(), ApiError> {
         let Some(shard) = self.reads().shard_of(lane) else { return Ok(()) };
         let holders = self.region().holders(shard);

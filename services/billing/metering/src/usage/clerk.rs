@@ -1,5 +1,5 @@
-//! The clerk of a region: whichever node leads its own shard of the usage stream. It writes the catalog's facts, the lives of streams and
-//! the seals of windows, and has the catalog forget facts that are safe.
+//! The usage writer of a region, which runs on the leader of its usage shard. It writes the catalog's billing facts,
+//! stream lifetimes and window seals, and removes facts from the catalog once a second region has them.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::usage::meter::UsageMeter;
 use crate::usage::writing::{AGAIN, Metered, encoded, first_batch};
 use meridian_gateway::publish::durability::FramePlace;
 
-/// Where that takes longer, frames are written twice, which does no harm.
+/// If applying takes longer than this, frames may be written twice, which is harmless.
 const APPLIED_WITHIN: Duration = Duration::from_secs(3);
 
 impl UsageMeter {
@@ -26,12 +26,12 @@ impl UsageMeter {
         self.bookkeeping().is_clerk.load(Ordering::Relaxed)
     }
 
-    /// Is the clerk whenever it leads that shard, for ever.
+    /// Acts as the usage writer whenever this node leads the usage shard. Never returns.
     pub(super) async fn keep_clerking(&self, metered: &Metered) {
         tokio::join!(self.keep_stepping(metered), self.keep_forgetting(metered), self.keep_showing(metered));
     }
 
-    /// The region's shard of the usage stream, if this node leads it, and in which leadership.
+    /// Returns the region's usage shard and its leader epoch, if this node leads it.
     fn led_usage(&self, metered: &Metered) -> Option<(ShardHandle, LeaderEpoch)> {
         let shard = self.host().home_shard_id(metered.stream.id, Partition(0));
         let Route::Here(handle) = self.region().route(shard) else { return None };
@@ -50,7 +50,8 @@ impl UsageMeter {
         }
     }
 
-    /// After an error nobody knows what was written, so the next clerk begins with what the lane says.
+    /// Writes frames until leadership ends. After an error it is unknown what was written, so the next writer starts
+    /// from the lane's contents.
     async fn step_while_leading(
         &self,
         metered: &Metered,
@@ -107,8 +108,8 @@ impl UsageMeter {
         }
     }
 
-    /// A fact that the books have is in another region's lane, or in this one's before its present end: once a second region has that
-    /// much, two have the fact.
+    /// Removes facts from the catalog once two regions have them. A fact in the ledger is either in another region's
+    /// lane or before the current end of this region's lane, so it is enough that a second region reaches that end.
     async fn keep_forgetting(&self, metered: &Metered) {
         let mut awaited: Option<(u64, FramePlace)> = None;
         loop {
@@ -137,7 +138,7 @@ impl UsageMeter {
         }
     }
 
-    /// Apart from the rest, which may wait for long just when this matters.
+    /// Runs separately from the other loops, which may be blocked exactly when the metric matters.
     async fn keep_showing(&self, metered: &Metered) {
         loop {
             let (is_clerk, now) = (self.led_usage(metered).is_some(), self.clock().now());
@@ -153,7 +154,7 @@ impl UsageMeter {
     }
 }
 
-/// For how long the first window after a watermark has been over.
+/// Returns the seconds since the end of the first window after the `sealed` watermark.
 fn unsealed_seconds(metered: &Metered, sealed: Timestamp, now: Timestamp) -> u64 {
     let (open, window) = (sealed.0.max(metered.metering.since_ms), metered.metering.window_ms.max(1));
     now.0.saturating_sub((open - open % window).saturating_add(window)) / 1000

@@ -1,5 +1,5 @@
-//! A node's counts: from its tally into reports, from there into the log, and into a file if it stops before a second region has them.
-//! The last readings of its shards go the same way.
+//! Turns the node's usage counters into reports and writes them to the usage stream. Reports that no second region has
+//! at shutdown are saved to a file, as are the final shard readings.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,9 +17,9 @@ use crate::usage::writing::{Metered, encoded};
 use meridian_gateway::gateway::tally::Tallied;
 use meridian_reads::surroundings::Surroundings;
 
-/// How long a node that stops tries to write its reports.
+/// How long a stopping node tries to write its reports.
 const LAST_WITHIN: Duration = Duration::from_secs(1);
-/// How long it waits for its last readings. The next leaders tell what those would have.
+/// How long a stopping node waits for its final readings. If they are missed, the next leaders report the same usage.
 const READ_WITHIN: Duration = Duration::from_secs(1);
 
 fn counts_of(row: Tallied) -> Counts {
@@ -29,7 +29,7 @@ fn counts_of(row: Tallied) -> Counts {
 }
 
 impl UsageMeter {
-    /// Reports what is counted, until the last report is told.
+    /// Reports the usage counters periodically, and sends a final report at shutdown.
     pub(super) async fn keep_counts(
         &self,
         metered: &Metered,
@@ -53,7 +53,7 @@ impl UsageMeter {
         };
         let sending = async {
             loop {
-                // No more are made while some wait: meanwhile the counts add up, in as many rows.
+                // No new reports are created while some are unsent. Counts accumulate in the existing rows meanwhile.
                 self.send_reports(metered, &mut kept).await;
                 saved_are_sent.cancel();
                 let forgotten = kept.forget(|place| self.is_in_second_region(place));
@@ -81,7 +81,7 @@ impl UsageMeter {
         self.take_tally(reporter).await;
         kept.add(encoded(reporter.lock().await.last(self.clock().now())));
         let home = self.host().home();
-        // After a restore the next start writes them, as the next incarnation.
+        // After a restore, leave the reports for the next start, which writes them as the new incarnation.
         if self.catalog().state().region(home.region).is_some_and(|region| region.origin() == home) {
             let _ = tokio::time::timeout(LAST_WITHIN, self.send_reports(metered, &mut kept)).await;
             kept.forget(|place| self.is_in_second_region(place));
@@ -89,18 +89,18 @@ impl UsageMeter {
         self.save_reports(kept.saved()).await;
     }
 
-    /// Beside the runtime: there may be a row for each stream. Cancel safe.
+    /// Moves the counters into `reporter` on a blocking thread, since there may be a row for every stream. Cancel safe.
     async fn take_tally(&self, reporter: &Arc<Mutex<Reporter>>) {
         let (meter, mut reporter) = (self.clone(), reporter.clone().lock_owned().await);
         let take = move || {
             let now = meter.clock().now();
             reporter.add(now, meter.gateway().tally().take().into_iter().map(counts_of));
         };
-        // Or the node ends.
+        // A join error means that the node is shutting down.
         let _ = tokio::task::spawn_blocking(take).await;
     }
 
-    /// Returns once all are stored. Cancel safe: what is under way is sent again, and counts once.
+    /// Returns once all reports are stored. Cancel safe: an interrupted batch is sent again and counted once.
     async fn send_reports(&self, metered: &Metered, kept: &mut KeptReports) {
         while kept.unsent() > 0 {
             let batch = kept.next_batch();

@@ -1,4 +1,4 @@
-//! Reads lanes of the usage stream into books, a part at a time, at whichever node of the region has them.
+//! Reads lanes of the usage stream into a ledger in chunks, from any node of the region that has them.
 
 use meridian_batch::{Limits, decode};
 use meridian_ledger::{Booked, Books};
@@ -11,25 +11,25 @@ use meridian_reads::anywhere::read_anywhere;
 use meridian_reads::lane_read::{LaneBatch, damaged};
 use meridian_reads::own_replicas::blocking;
 
-/// So much of a lane is read at once.
+/// Bytes read from a lane at a time.
 const PART_BYTES: usize = 1 << 20;
 
-/// Batches of a lane that follow each other, and the offsets of them that are wanted.
+/// Consecutive batches of a lane, and the range of their offsets to apply.
 pub(super) struct LanePart {
     lane: Lane,
     batches: Vec<LaneBatch>,
     from: Offset,
-    /// The offset after the last that is wanted.
+    /// The offset after the last one to apply.
     pub next: Offset,
-    /// Where the lane ended when it was read.
+    /// The lane's end offset at the time of the read.
     pub end: Offset,
 }
 
 impl LanePart {
-    /// Gives each value to `apply`, for as long as that says true. Whether it always did. Takes a while.
+    /// Passes each value to `apply` until it returns `false`. Returns whether all values were accepted. May be slow.
     ///
     /// # Errors
-    /// DAMAGED.
+    /// DAMAGED if a batch cannot be decoded.
     pub fn fold(self, mut apply: impl FnMut(Origin, Offset, &[u8]) -> bool) -> Result<bool, ApiError> {
         for LaneBatch { base, batch, .. } in self.batches {
             let records = decode(batch, &Limits::STORED).map_err(|error| damaged(self.lane, base, &error))?;
@@ -45,10 +45,10 @@ impl LanePart {
 }
 
 impl UsageMeter {
-    /// The next part of a lane, before `until`; none: the region has no more of it.
+    /// Reads the next chunk of a lane before `until`. Returns `None` if the region has no more.
     ///
     /// # Errors
-    /// SHARD_UNREACHABLE, NOT_READY, DAMAGED.
+    /// SHARD_UNREACHABLE, NOT_READY, or DAMAGED if frames are unreadable or missing.
     pub(super) async fn usage_part(
         &self,
         lane: Lane,
@@ -75,10 +75,10 @@ impl UsageMeter {
         Ok((next > from).then(|| LanePart { lane, batches, from, next: next.min(until), end }))
     }
 
-    /// The books as they were at a cut, from the first frame on. `note` tells the watcher what each frame adds.
+    /// Rebuilds the ledger from the first frame up to `cut`. `observe` is called with each entry that a frame adds.
     ///
     /// # Errors
-    /// NOT_METERED. NOT_READY: this region does not hold all of the cut yet. SHARD_UNREACHABLE, DAMAGED.
+    /// NOT_READY if this region does not have the whole cut yet. Also NOT_METERED, SHARD_UNREACHABLE and DAMAGED.
     pub(crate) async fn fold_anew<W: Send + 'static>(
         &self,
         cut: v1::UsageCut,
@@ -91,9 +91,9 @@ impl UsageMeter {
         for lane in &cut.lanes {
             ends.push((meridian_wire::origin(lane.origin.as_ref())?, Offset(lane.end)));
         }
-        // A region's incarnations are folded in their order.
+        // A region's incarnations must be applied in order.
         ends.sort_unstable();
-        // The turn goes with the books: a caller that gives up leaves them to the thread that folds.
+        // The lock moves with the ledger, so that it stays held by the blocking thread if the caller is cancelled.
         let turn = self.bookkeeping().folding_anew.clone().lock_owned().await;
         let mut folded = (Books::default(), watcher, turn);
         for (origin, end) in ends {
@@ -129,7 +129,7 @@ impl UsageMeter {
     }
 }
 
-/// The error where books that were begun anew refuse a frame.
+/// Builds the error for a frame that a freshly built ledger rejects.
 pub(super) fn out_of_order() -> ApiError {
     ApiError::new(Reason::Internal, "the ledger rejected usage frames that were in the correct order")
 }

@@ -1,7 +1,7 @@
-//! A node's reports of its counts, from when they are made until a second region has them. Pure.
+//! Retains a node's counter reports until a second region has them. Performs no I/O.
 //!
-//! Unlike readings they cannot be made again, so they are sent again where the region may have lost them. The readings of a stop are
-//! among them: their day cannot be told again.
+//! Unlike readings, these reports cannot be recreated, so they are resent if the region may have lost them. Readings
+//! taken at shutdown are retained too, because the day they belong to cannot be recovered.
 
 use std::collections::VecDeque;
 
@@ -12,10 +12,12 @@ use meridian_wire::{Message as _, v1};
 use crate::usage::writing::first_batch;
 use meridian_gateway::publish::durability::FramePlace;
 
-/// Of what this region has stored, so much is kept while no other one is heard. The oldest goes: it is lost only with the region's disks.
+/// Maximum bytes of locally stored reports to retain while no other region confirms them. The oldest are evicted, and
+/// are then lost only if the region's disks are.
 const STORED_BYTES: usize = 8 << 20;
 
-/// A saved reading yields to all others in what a lane keeps: after a restore the shard may be shorter than it was then.
+/// Zeroes a saved reading's seq, so that any other reading overrides its retained bytes. After a restore, the shard may
+/// be shorter than it was then.
 fn outdated(report: Bytes) -> Bytes {
     match v1::UsageFrame::decode(report.clone()).ok().and_then(|frame| frame.frame) {
         Some(Frame::Readings(readings)) => {
@@ -26,7 +28,7 @@ fn outdated(report: Bytes) -> Bytes {
     }
 }
 
-/// See the module.
+/// Usage reports that are unsent, or stored in this region only.
 #[derive(Debug, Default)]
 pub(super) struct KeptReports {
     unsent: VecDeque<Bytes>,
@@ -35,7 +37,7 @@ pub(super) struct KeptReports {
 }
 
 impl KeptReports {
-    /// Those of [`KeptReports::saved`], all to be sent. What is cut off is left out.
+    /// Decodes the output of [`PendingReports::encode`] as unsent reports. A truncated last report is ignored.
     pub fn of_saved(mut saved: Bytes) -> Self {
         let next = || {
             let length = usize::try_from(saved.try_get_u32_le().ok()?).ok()?;
@@ -44,7 +46,7 @@ impl KeptReports {
         Self { unsent: std::iter::from_fn(next).map(outdated).collect(), ..Self::default() }
     }
 
-    /// All of them, oldest first: each a `UsageFrame` after its length, which is a u32, little endian.
+    /// Encodes all reports, oldest first. Each is a little-endian `u32` length followed by a `UsageFrame`.
     pub fn saved(&self) -> Vec<u8> {
         let mut saved = Vec::new();
         for report in self.stored.iter().map(|(_, report)| report).chain(&self.unsent) {
@@ -54,27 +56,26 @@ impl KeptReports {
         saved
     }
 
-    /// More are to be sent.
+    /// Queues reports to be sent.
     pub fn add(&mut self, reports: impl IntoIterator<Item = Bytes>) {
         self.unsent.extend(reports);
     }
 
-    /// How many are to be sent.
     pub fn unsent(&self) -> usize {
         self.unsent.len()
     }
 
-    /// How many there are.
+    /// Returns the number of reports, both unsent and stored.
     pub fn count(&self) -> usize {
         self.unsent.len() + self.stored.len()
     }
 
-    /// Those that are to be sent next.
+    /// Returns the oldest unsent reports that fit in one batch.
     pub fn next_batch(&self) -> Vec<Bytes> {
         first_batch(&self.unsent)
     }
 
-    /// So many of those are stored there.
+    /// Records that the oldest `count` unsent reports are stored at `position`.
     pub fn sent(&mut self, count: usize, place: FramePlace) {
         for report in self.unsent.drain(..count.min(self.unsent.len())) {
             self.stored_bytes += report.len();
@@ -82,7 +83,7 @@ impl KeptReports {
         }
     }
 
-    /// Forgets those that are safe, and what there is no room for. How many.
+    /// Drops stored reports that are mirrored or exceed `MAX_STORED_BYTES`. Returns how many were dropped.
     pub fn forget(&mut self, is_safe: impl Fn(FramePlace) -> bool) -> usize {
         let before = self.stored.len();
         while let Some((place, report)) = self.stored.front()

@@ -1,7 +1,8 @@
-//! Metering: what a node writes to the stream system/usage, and how it reads that. The shells around the cores of `meridian_ledger`.
+//! Usage metering: writes usage frames to the `system/usage` stream and reads them into the ledger. This is the I/O
+//! layer around `meridian_ledger`.
 //!
-//! Flows in: what the gateway has counted, what the index says of lanes, the catalog's facts. Flows out: usage frames, and the books that
-//! they add up to. Must never hold up a publisher or a reader, or decide what anything costs: what cannot be written now waits.
+//! Frames come from the gateway's counters, the lane index and the catalog's billing facts. Metering never blocks a
+//! publisher or reader and never decides prices. Frames that cannot be written now wait.
 
 pub mod bookkeeping;
 mod books;

@@ -1,7 +1,8 @@
-//! Readings of the shards that this node leads: its region's own, those of its past incarnations, and its copies.
+//! Takes usage readings of the shards that this node leads: the region's own, those of its past incarnations, and its
+//! mirrors.
 //!
-//! A lane's row stays in the index for ever, also once its stream is deleted, and only rises. So nothing is lost between two looks, however
-//! late the second one is, and whoever leads next tells all that this node has not.
+//! A lane's index row is never removed, even after its stream is deleted, and its counters only increase. So no usage
+//! is lost between scans, however late, and the next leader reports whatever this node has not.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,15 +18,15 @@ use tokio_util::sync::CancellationToken;
 use crate::usage::meter::UsageMeter;
 use crate::usage::writing::{Metered, encoded, first_batch};
 
-/// A shard in one leadership of this node.
+/// The metering state of a shard during one leader epoch of this node.
 struct LedShard {
     epoch: LeaderEpoch,
-    /// How far it was applied before the look.
+    /// The shard's applied seq before the scan.
     applied: Seq,
     reader: Reader,
-    /// The newest fact at the last look; none: there was none, or it failed.
+    /// The newest billing fact at the last scan. `None` if there was no scan or it failed.
     looked: Option<u64>,
-    /// The lanes that were last told to keep something.
+    /// The lanes whose last reading had retained bytes.
     keeping: BTreeSet<Lane>,
 }
 
@@ -33,12 +34,12 @@ type LedShards = BTreeMap<ShardId, LedShard>;
 type Lanes = Vec<(Lane, LaneState)>;
 
 impl LedShard {
-    /// The lanes that have changed since the last look; none: all are to be told.
+    /// Returns the lanes that changed since the last scan, or `None` if all must be reported.
     fn changed(&mut self, shard: ShardId, index: &IndexReader, state: &Catalog) -> Option<BTreeSet<Lane>> {
-        // Asked first: what changes while all are read is told once more.
+        // Take the changes first, so that a lane that changes during a full scan is reported again.
         let mut changed = index.changes().take(shard)?;
         if self.looked? != state.billing().last_fact() {
-            // Its rows change only once its events are dropped.
+            // A deleted stream's rows do not change until its events are dropped, so add its lanes explicitly.
             changed.extend(self.keeping.iter().filter(|lane| state.is_deleted(lane.stream)));
         }
         Some(changed)
@@ -77,7 +78,8 @@ impl LedShard {
     }
 }
 
-/// Reads the shards that are due: at the last look, all. One whose rows cannot be read says nothing, not even that it is through. Blocks.
+/// Takes readings of the shards that are due, or of all shards if `is_last`. A shard whose rows cannot be read reports
+/// nothing, not even its progress. Blocking.
 fn look(
     led: &mut LedShards,
     index: &IndexReader,
@@ -95,7 +97,7 @@ fn look(
         shard.looked = None;
     }
     if !whole.is_empty() {
-        // Rows lie by stream, so one pass serves all shards.
+        // Rows are ordered by stream, so one pass serves all shards.
         match index.all_lanes() {
             Ok(all) => {
                 lanes.extend(whole.iter().map(|id| (*id, Vec::new())));
@@ -117,8 +119,8 @@ fn rows_of(index: &IndexReader, lanes: BTreeSet<Lane>) -> Result<Lanes, ReadErro
 }
 
 impl UsageMeter {
-    /// Reads the shards that this node leads, until it stops. While the region cannot write, it takes no further reading. Gives those
-    /// that are not written, with the last ones: or else what came just before the stop would be of the day of the next start.
+    /// Takes readings until the node stops, pausing while the region cannot write. Returns the unwritten readings,
+    /// including the final ones. Otherwise usage just before the stop would be attributed to the day of the next start.
     pub(super) async fn keep_readings(
         &self,
         metered: &Metered,
@@ -126,7 +128,8 @@ impl UsageMeter {
     ) -> VecDeque<Bytes> {
         let (mut led, mut unsent) = (LedShards::new(), VecDeque::new());
         let last_is_due = &self.bookkeeping().last_is_due;
-        // A rise is of the first reading that tells it, and those of the last stop know its day.
+        // Usage is attributed to the first reading that reports it, so send the readings saved at the last shutdown
+        // first.
         last_is_due.run_until_cancelled(saved_are_sent.cancelled()).await;
         loop {
             let (now, is_last) = (self.clock().now(), last_is_due.is_cancelled());
@@ -137,7 +140,7 @@ impl UsageMeter {
                     let frames: Vec<Bytes> = encoded(look(&mut led, &index, &state, now, is_last)).collect();
                     (led, frames)
                 });
-                // Or the node ends.
+                // A join error means that the node is shutting down.
                 let frames;
                 (led, frames) = looked.await.unwrap_or_default();
                 unsent.extend(frames);
@@ -157,7 +160,7 @@ impl UsageMeter {
         }
     }
 
-    /// Has `led` be the shards that this node leads, and has applied all of what was committed before.
+    /// Updates `led` to the shards that this node leads and whose earlier commits it has applied.
     fn follow_leaderships(&self, metered: &Metered, led: &mut LedShards) {
         let mut before = std::mem::take(led);
         for handle in self.host().all() {

@@ -1,4 +1,4 @@
-//! What a node does for as long as usage is metered, and at its end.
+//! Starts and stops a node's metering tasks.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use tokio_util::sync::CancellationToken;
 use crate::usage::meter::UsageMeter;
 use crate::usage::writing::Metered;
 
-/// How long a node that stops waits until its last report is written or saved.
+/// How long a stopping node waits for its final report to be written or saved.
 const FINISHED_WITHIN: Duration = Duration::from_secs(4);
 
 impl UsageMeter {
-    /// Meters from when the catalog says so, for as long as the node runs.
+    /// Waits until the catalog enables metering, then runs the metering tasks until the node stops.
     pub async fn keep_metering(self) {
         let mut changed = self.catalog().changed();
         let metered = loop {
@@ -25,7 +25,7 @@ impl UsageMeter {
             }
         };
         let (saved_are_sent, (hand_over, last_readings)) = (CancellationToken::new(), oneshot::channel());
-        // Boxed: a node that meters nothing has no room for them.
+        // Boxed, so that a node without metering does not allocate these futures.
         tokio::join!(
             Box::pin(self.keep_counts(&metered, &saved_are_sent, last_readings)),
             Box::pin(async { _ = hand_over.send(self.keep_readings(&metered, &saved_are_sent).await) }),
@@ -34,7 +34,8 @@ impl UsageMeter {
         );
     }
 
-    /// Reports what is still counted, and reads the shards a last time: to be called when nobody is served any more.
+    /// Reports the remaining counts and takes final shard readings. Call this after the node has stopped serving
+    /// clients.
     pub async fn finish_metering(&self) {
         if self.catalog().state().billing().metering().is_none() {
             return;

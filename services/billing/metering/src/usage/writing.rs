@@ -1,4 +1,4 @@
-//! How usage frames get into this region's lane, and when they would outlive the region.
+//! Writes usage frames to this region's lane and checks whether a second region has them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,39 +15,39 @@ use crate::usage::meter::UsageMeter;
 use meridian_gateway::own_events::publish_own;
 use meridian_gateway::publish::durability::FramePlace;
 
-/// A batch has frames of so many bytes, or one.
+/// Maximum size of a batch, unless it consists of a single larger frame.
 const BATCH_BYTES: usize = 512 << 10;
-/// What is given up may be stored all the same, and is there twice then: so it is waited for long.
+/// Deliberately long, because an abandoned write may still be stored and the retry then duplicates it.
 const STORED_WITHIN: Duration = Duration::from_secs(60);
-/// How long a seal waits for a second region.
+/// How long sealing an invoice waits for a second region.
 const COPIED_WITHIN: Duration = Duration::from_secs(5);
-/// After how long something is tried again that did not work.
+/// Delay before a failed metering operation is retried.
 pub(super) const AGAIN: Duration = Duration::from_millis(250);
-/// How often the cores are asked what is due, at least.
+/// Maximum time between checks for due usage frames.
 const LOOK_EVERY_MS: u64 = 1000;
-/// The same within a window.
+/// Minimum number of checks per metering window.
 const LOOKS: u64 = 4;
 
-/// What stays as it is once usage is metered.
+/// The metering settings and usage stream, which do not change once metering has started.
 pub(super) struct Metered {
-    /// Since when, and in which windows.
+    /// The start time and window length.
     pub metering: v1::Metering,
-    /// system/usage.
+    /// The `system/usage` stream.
     pub stream: Arc<StreamRow>,
 }
 
 impl Metered {
-    /// None: it is not.
+    /// Returns `None` if metering has not been started.
     pub fn of(state: &Catalog) -> Option<Self> {
         Some(Self { metering: *state.billing().metering()?, stream: state.usage_stream()?.clone() })
     }
 
-    /// A writer's lane of the stream.
+    /// Returns an origin's lane of the usage stream.
     pub fn lane(&self, origin: Origin) -> Lane {
         Lane { stream: self.stream.id, partition: Partition(0), origin }
     }
 
-    /// How long it is until the next look. One is at the end of each window.
+    /// Returns the time until the next poll. A poll always falls on the end of each window.
     pub fn until_next_look(&self, now: Timestamp) -> Duration {
         let every = (self.metering.window_ms / LOOKS).clamp(1, LOOK_EVERY_MS);
         let window = self.metering.window_ms.max(1);
@@ -55,17 +55,17 @@ impl Metered {
     }
 }
 
-/// The error where there are no books.
+/// Builds the error for a cluster in which metering has not been started.
 pub(crate) fn not_metered() -> ApiError {
     ApiError::new(Reason::NotMetered, "usage is not metered; start metering with `meridian billing start`")
 }
 
-/// Frames as the values of events.
+/// Encodes frames as event values.
 pub(super) fn encoded(frames: impl IntoIterator<Item = v1::UsageFrame>) -> impl Iterator<Item = Bytes> {
     frames.into_iter().map(|frame| frame.encode_to_vec().into())
 }
 
-/// The first of some frames that go into one batch.
+/// Returns the leading frames that fit in one batch.
 pub(super) fn first_batch<'a>(frames: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
     let mut bytes = 0;
     let fits = |frame: &&Bytes| {
@@ -76,13 +76,12 @@ pub(super) fn first_batch<'a>(frames: impl IntoIterator<Item = &'a Bytes>) -> Ve
     frames.into_iter().take_while(fits).cloned().collect()
 }
 
-/// The last offset of a lane that is in a cut.
 fn last_of(cut: &v1::UsageCut, origin: Origin) -> Option<Offset> {
     let origin = Some(v1::Origin::from(origin));
     cut.lanes.iter().find(|lane| lane.origin == origin)?.end.checked_sub(1).map(Offset)
 }
 
-/// Shows that frames wait, for as long as it lives.
+/// Adds a number of waiting frames to a gauge until dropped.
 struct Waiting<'a>(&'a Gauge, i64);
 
 impl<'a> Waiting<'a> {
@@ -103,7 +102,7 @@ impl UsageMeter {
     /// Writes frames as one batch.
     ///
     /// # Errors
-    /// The region has no room or no leader for it. It may be stored all the same.
+    /// Fails if the region has no disk space or no leader. The batch may have been stored anyway.
     pub(super) async fn write_usage(
         &self,
         metered: &Metered,
@@ -114,7 +113,8 @@ impl UsageMeter {
         publish_own(self.gateway(), &metered.stream, batch.iter().map(event).collect(), STORED_WITHIN).await
     }
 
-    /// The same, however long it takes. `waiting`: so many frames do meanwhile, with these.
+    /// Like `write_usage`, but retries until it succeeds. While it retries, the waiting-reports gauge includes
+    /// `pending_frames`.
     pub(super) async fn write_report(
         &self,
         metered: &Metered,
@@ -132,7 +132,7 @@ impl UsageMeter {
         }
     }
 
-    /// Whether a second region has a frame of this one, or there is none that could.
+    /// Returns whether a second region has `frame`, or the cluster has only one region.
     pub(super) fn is_in_second_region(&self, frame: FramePlace) -> bool {
         !self.board().that_have(frame.shard, frame.seq).is_empty() || self.is_only_region()
     }
@@ -142,11 +142,11 @@ impl UsageMeter {
         self.catalog().state().nodes().all(|node| node.region == home)
     }
 
-    /// Waits until a second region has what a cut takes of the lane that this one writes. The other lanes have come from elsewhere, or
-    /// are from before a restore.
+    /// Waits until a second region has this region's lane up to `cut`. The cut's other lanes came from other regions or
+    /// predate a restore.
     ///
     /// # Errors
-    /// NOT_READY: none has within some seconds. NOT_METERED, SHARD_UNREACHABLE.
+    /// NOT_READY if no region has it within `MIRROR_TIMEOUT`. Also NOT_METERED and SHARD_UNREACHABLE.
     pub(crate) async fn until_cut_is_safe(&self, cut: Option<&v1::UsageCut>) -> Result<(), ApiError> {
         let home = self.host().home();
         let last = cut.and_then(|cut| last_of(cut, home)).filter(|_| !self.is_only_region());

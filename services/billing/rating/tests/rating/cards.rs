@@ -1,4 +1,4 @@
-//! Files that are taken, files that are refused, and changes that come too late.
+//! Tests valid and invalid rate card files, and changes to months that are already billed.
 
 use meridian_rating::Card;
 
@@ -15,7 +15,7 @@ fn a_file_means_the_same_however_it_is_saved() {
     ] {
         assert_eq!(card(&text), plain, "{text}");
     }
-    // As floats these two are the same.
+    // These two prices would be equal as floats.
     assert_ne!(card(&priced("price = 0.100000000000000001")), card(&priced("price = 0.1")));
 }
 

@@ -1,11 +1,11 @@
-//! Amounts that are worked out in the comments beside them.
+//! Rating examples whose amounts are calculated by hand in the comments.
 
 use meridian_rating::Meter::{Egress, Ingress, Requests, Storage};
 use meridian_rating::{Carried, Item, MonthUsage, RateError, Terms};
 
 use crate::support::{GIB, amounts, card, manual, priced, rate, rate_on, total};
 
-/// What so many requests cost in a month, in cents.
+/// Returns the cost in cents of `requests` requests in one month.
 fn cents(price: &str, requests: u128) -> i128 {
     total(&rate(&card(&priced(price)), "2026-01", &[(Requests, "us", "05", requests)])).0
 }
@@ -34,7 +34,7 @@ fn the_manual_is_right() {
 fn a_half_goes_to_the_even_cent_and_the_least_bit_more_goes_up() {
     assert_eq!([1, 3, 5, 7].map(|count| cents("price = 0.005", count)), [0, 2, 2, 4]);
     assert_eq!(cents("price = 0.005000000000000001", 1), 1);
-    // 10⁻¹⁸ a PB, for half a cent's worth and one byte: that byte is 10⁻³³ dollars.
+    // At 10⁻¹⁸ dollars per PB, one byte beyond half a cent's worth adds 10⁻³³ dollars and must round up.
     let tiny =
         card(&priced("price = 1e-18").replace("\"requests\"", "\"egress\"").replace("\"request\"", "\"PB\""));
     let half = 5 * 10u128.pow(30);
@@ -91,9 +91,9 @@ fn counting_goes_on_where_prices_change_within_a_month() {
     };
     // 60 × 2; then 40 × 4 + 30 × 3 + 1.
     assert_eq!(both(&tiers("graduated", 2, 1), &tiers("graduated", 4, 3)), [12_000, 25_100]);
-    // The month has 130, so 60 × 1; then 70 × 3 + 1.
+    // The month has 130 billable requests, so 60 × 1; then 70 × 3 + 1.
     assert_eq!(both(&tiers("volume", 2, 1), &tiers("volume", 4, 3)), [6_000, 21_100]);
-    // The second package is begun on the first days, and the third on the last.
+    // The second package starts in the first period, and the third in the second.
     let package = |price| format!("model = \"package\"\nsize = 50\nprice = {price}");
     assert_eq!(both(&package(5), &package(7)), [1_000, 700]);
 }
@@ -141,7 +141,7 @@ fn credits_last_until_they_are_used_up_and_a_commitment_is_billed_at_its_end() {
     let mut carried = Carried::default();
     let months = ["2026-01", "2026-02", "2026-03", "2026-04", "2026-05"]
         .map(|month| amounts(&rate_on(&card, month, &[(Requests, "us", "02", 20)], &mut carried).unwrap()));
-    // 10 of `short` expire. In April 60 are spent of 100, and 25 are left of `lasting`.
+    // 10 of `short` expires unused. By April, 60 of the committed 100 is spent, and 25 of `lasting` remains.
     let credited = [2_000, -2_000];
     assert_eq!(months, [&credited[..], &credited, &credited, &[2_000, 4_000, -2_500], &[2_000]]);
 }

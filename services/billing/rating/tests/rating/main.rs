@@ -1,4 +1,4 @@
-//! Cards as people write them, sums that were worked out on paper, and what holds for any usage.
+//! Integration tests for rating: card parsing, hand-calculated examples and properties.
 
 mod cards;
 mod examples;

@@ -1,4 +1,4 @@
-//! What holds for any card and any usage. The seed is fixed.
+//! Property tests for any card and any usage. The seed is fixed.
 
 use meridian_rating::Meter::Requests;
 use meridian_rating::{Amount, Charge, Decimal, Item, split};
@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use crate::support::{card, priced, rate, total};
 
-/// A price as its file has it. Amounts are in ten-thousandths, times `step`.
+/// Generates a price in TOML. Amounts are multiples of `step` ten-thousandths.
 fn price(models: &'static [&'static str], step: i64) -> impl Strategy<Value = String> {
     let tiers = prop::collection::vec((1..400u32, 0..900i64, 0..900i64), 1..5);
     (prop::sample::select(models), 0..200u32, tiers).prop_map(move |(model, free, tiers)| {
@@ -29,7 +29,7 @@ fn price(models: &'static [&'static str], step: i64) -> impl Strategy<Value = St
 const RISING: &[&str] = &["flat", "graduated", "package"];
 const ALL: &[&str] = &["flat", "graduated", "package", "volume"];
 
-/// Day of January, region, requests.
+/// Generates usage as (day of January, region, requests).
 fn usage() -> impl Strategy<Value = Vec<(u8, &'static str, u128)>> {
     prop::collection::vec((1..=31u8, prop::sample::select(&["us", "eu"][..]), 0..300u128), 0..12)
 }
@@ -44,7 +44,7 @@ fn january(text: &str, usage: &[(u8, &str, u128)]) -> Vec<Charge> {
     rate(&card(text), "2026-01", &used)
 }
 
-/// The same price again, from that day on.
+/// Returns a period with the same price, starting on `day`.
 fn again(price: &str, day: u8) -> String {
     priced(price).replace("currency = \"USD\"\n", "").replace("01-01", &format!("01-{day:02}"))
 }
@@ -88,7 +88,7 @@ proptest! {
         prop_assert_eq!(january(&(priced(&price) + &again(&price, day)), &usage), january(&priced(&price), &usage));
     }
 
-    /// Prices are whole cents here, so nothing is rounded. A price for a region that has no usage parts the lines.
+    /// Prices are whole cents here, so nothing is rounded. A price for an unused region forces separate lines.
     #[test]
     fn a_month_split_at_any_day_sums_to_the_month(price in price(ALL, 100), usage in usage(), day in 2..=31u8) {
         let elsewhere = "[[period.price]]\nmeter = \"requests\"\nregion = \"ap\"\nunit = \"request\"\nprice = 1";

@@ -1,24 +1,24 @@
-//! What the tests share.
+//! Helpers for building and rating cards in tests.
 
 use meridian_rating::{Amount, Card, Carried, Charge, Counted, Day, Meter, MonthUsage, RateError, Terms};
 
 pub const GIB: Counted = 1 << 30;
 
-/// Meter, region, day, and how much.
+/// Meter, region, day and quantity.
 pub type Use<'a> = (Meter, &'a str, &'a str, Counted);
 
 pub fn card(text: &str) -> Card {
     Card::parse(text).unwrap_or_else(|error| panic!("{error}\n{text}"))
 }
 
-/// A card in dollars from 2026 on with one price of requests, each of which is a unit.
+/// Returns the text of a USD card that starts in 2026 and has one per-request price.
 pub fn priced(price: &str) -> String {
     format!(
         "currency = \"USD\"\n[[period]]\nfrom = 2026-01-01\n[[period.price]]\nmeter = \"requests\"\nunit = \"request\"\n{price}\n"
     )
 }
 
-/// The cards of the manual.
+/// Returns the example cards in docs/billing/rate-cards.md.
 pub fn manual() -> Vec<&'static str> {
     let page = include_str!("../../../../../docs/billing/rate-cards.md");
     page.split("```toml\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect()

@@ -1,4 +1,4 @@
-//! Days, months, meters, units and amounts.
+//! Tests days, months, meters, units and amounts.
 
 use meridian_rating::{Amount, AmountError, Currency, Day, Meter, Month, Unit, parse_amount, scaled};
 use meridian_types::Timestamp;

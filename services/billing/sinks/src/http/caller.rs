@@ -1,4 +1,5 @@
-//! Makes requests to one receiver, and says what its answers mean in general. Follows no redirect, and tells of a URL only the host.
+//! The HTTP client for one receiver, with the common interpretation of status codes. It follows no redirects, and its
+//! messages include only the host of a URL.
 
 use std::time::Duration;
 
@@ -18,11 +19,11 @@ use crate::error::with_causes;
 use crate::secret::{Secret, SecretAt};
 use crate::verdict::NotTaken;
 
-/// For a whole request, as Standard Webhooks recommends.
+/// Covers the whole request, as Standard Webhooks recommends.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// No more of an answer is read.
+/// Response bodies are truncated after this size.
 const ANSWER_BYTES: usize = 1 << 20;
-/// No more of it is told.
+/// The length of the response excerpt in error messages.
 const TOLD_CHARACTERS: usize = 300;
 
 pub(super) struct Caller {
@@ -34,7 +35,7 @@ pub(super) struct Caller {
 pub(super) struct Answer {
     pub status: StatusCode,
     pub text: String,
-    /// For people.
+    /// The host, status and a redacted excerpt of the body, for error messages.
     told: String,
     retry_after: Option<Duration>,
 }
@@ -51,7 +52,7 @@ impl Caller {
         self.secret.as_ref().map(SecretAt::read).transpose()
     }
 
-    /// Posts to a path of a service.
+    /// Posts to `path` under the service's URL.
     pub async fn post(&self, path: &str, media_type: &str, body: String) -> Result<Answer, NotTaken> {
         self.try_post(path, media_type, body).await.map_err(NotTaken::later)
     }
@@ -62,7 +63,7 @@ impl Caller {
         self.call_with_key(request, body).await
     }
 
-    /// What a service has at a path.
+    /// Fetches JSON from `path` under the service's URL.
     pub async fn get(&self, path: &str) -> Result<Value, String> {
         let answer = self.call_with_key(Request::get(self.at(path)), String::new()).await?;
         if !answer.status.is_success() {
@@ -103,7 +104,7 @@ impl Caller {
             let (head, mut body) =
                 answer.map_err(|error| format!("{host}: {}", with_causes(&error)))?.into_parts();
             let mut bytes = Vec::new();
-            // The status holds, even where the rest breaks off.
+            // The status is valid even if the body is cut off.
             while bytes.len() < ANSWER_BYTES
                 && let Some(Ok(frame)) = body.frame().await
             {
@@ -129,7 +130,7 @@ impl Caller {
     }
 }
 
-/// Seconds, or a date (RFC 9110, 10.2.3).
+/// Parses a `Retry-After` value, which is seconds or a date (RFC 9110, 10.2.3).
 fn pause(retry_after: &str) -> Option<Duration> {
     if let Ok(seconds) = retry_after.parse() {
         return Some(Duration::from_secs(seconds));
@@ -139,7 +140,8 @@ fn pause(retry_after: &str) -> Option<Duration> {
 }
 
 impl Answer {
-    /// Three statuses blame what was sent. All other failures, a wrong key or address among them, would meet the next record too.
+    /// Only 400, 413 and 422 reject the records themselves. Any other failure, such as a wrong key or URL, would affect
+    /// the next record too, so it is retried.
     pub fn verdict(self) -> Result<(), NotTaken> {
         match self.status.as_u16() {
             200..300 => Ok(()),

@@ -1,13 +1,11 @@
-//! CloudEvents 1.0, in its JSON format.
+//! Builds CloudEvents 1.0 in the JSON format.
 
 use meridian_types::Timestamp;
 use serde_json::{Value, json};
 
 use crate::record::rfc3339;
 
-/// The media type of one event.
 pub(super) const ONE: &str = "application/cloudevents+json";
-/// That of an array of them.
 pub(super) const BATCH: &str = "application/cloudevents-batch+json";
 
 pub(super) fn event(

@@ -1,4 +1,5 @@
-//! Usage as billing services want it: of a customer, for a meter of theirs. They make their own invoices, and get none.
+//! Maps usage to a billing service's customers and meters. These services create their own invoices, so none are sent
+//! to them.
 
 use meridian_rating::Meter;
 use meridian_types::listed;
@@ -8,13 +9,13 @@ use crate::config::Mapping;
 use crate::record::{Record, Usage};
 use crate::verdict::Fit;
 
-/// The label's value for an organisation that is not billed there.
+/// The label value for an organisation that is not billed through the service.
 const NOBODY: &str = "none";
 
 pub(super) struct Event<'a> {
     pub id: &'a str,
     pub customer: &'a str,
-    /// What the service calls the meter.
+    /// The meter's name in the service.
     pub name: String,
     pub usage: &'a Usage,
 }
@@ -40,7 +41,7 @@ impl Mapping {
         Ok(Event { id: &record.id, customer, name: self.name(usage.used.meter), usage })
     }
 
-    /// Those of records that fit.
+    /// Returns the events of the eligible records.
     pub(super) fn events<'a>(&self, records: &'a [Record]) -> Vec<Event<'a>> {
         records.iter().filter_map(|record| self.event(record).ok()).collect()
     }
@@ -78,7 +79,7 @@ impl Mapping {
 }
 
 impl Event<'_> {
-    /// The value, and what it can be grouped by: flat, and all text.
+    /// Returns the value and its grouping dimensions as a flat object of strings.
     pub fn properties(&self) -> Value {
         let Usage { used, region, tenant, labels, .. } = self.usage;
         let mut properties =
@@ -96,7 +97,7 @@ impl Event<'_> {
 /// A meter as a billing service lists it.
 pub(super) struct RemoteMeter {
     name: String,
-    /// The settings that keep it from summing `value`.
+    /// The settings that prevent the meter from summing `value`.
     faults: Vec<String>,
 }
 

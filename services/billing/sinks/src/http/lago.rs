@@ -1,4 +1,4 @@
-//! Lago's batches of events (getlago.com/docs/api-reference/events/batch).
+//! Sends event batches to Lago (getlago.com/docs/api-reference/events/batch).
 
 use serde_json::{Value, json};
 
@@ -17,14 +17,15 @@ pub(super) async fn send(caller: &Caller, mapping: &Mapping, records: &[Record])
     });
     let body = json!({ "events": events.collect::<Value>() });
     let answer = caller.post("/api/v1/events/batch", "application/json", body.to_string()).await?;
-    // It refuses a whole batch for one event that it has. So only of an event that went alone does that mean that all is there.
+    // Lago rejects a whole batch if it already has one of the events, so a duplicate error means success only for a
+    // single event.
     if records.len() == 1 && answer.status == 422 && answer.text.contains("\"value_already_exist\"") {
         return Ok(());
     }
     answer.verdict()
 }
 
-/// Its first hundred billable metrics.
+/// Lists Lago's first 100 billable metrics.
 pub(super) async fn meters(caller: &Caller) -> Result<Vec<RemoteMeter>, String> {
     // A recurring metric carries its sum into the next billing period.
     let required = [("aggregation_type", "sum_agg"), ("field_name", "value"), ("recurring", "")];

@@ -1,4 +1,5 @@
-//! Receivers that speak HTTP: a webhook, and three billing services. Each has a file that says what is sent and what an answer means.
+//! HTTP receivers: a webhook and three billing services. Each has a module that builds its requests and interprets the
+//! responses.
 
 mod caller;
 mod cloud_event;

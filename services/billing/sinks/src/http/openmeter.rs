@@ -1,5 +1,5 @@
-//! OpenMeter's batches of CloudEvents (openmeter.io/docs/concepts/usage-events). It drops duplicates by source and id, but a
-//! self-hosted one only if it is configured to.
+//! Sends CloudEvents batches to OpenMeter (openmeter.io/docs/concepts/usage-events). OpenMeter drops duplicates by
+//! source and id, but a self-hosted instance does so only if configured to.
 
 use std::time::Duration;
 
@@ -37,13 +37,14 @@ pub(super) async fn send(
     caller.post("/api/v1/events", BATCH, events.collect::<Value>().to_string()).await?.verdict()
 }
 
-/// Its meters, named by the event type that they count.
+/// Lists OpenMeter's meters, named by the event type that they count.
 pub(super) async fn meters(caller: &Caller) -> Result<Vec<RemoteMeter>, String> {
     let required = [("aggregation", "SUM"), ("valueProperty", "$.value")];
     Ok(RemoteMeter::all(&caller.get("/api/v1/meters").await?, "eventType", &required))
 }
 
-/// Sends an event that no meter counts twice, then a marker, and counts the copies once the marker is stored. No API shows the setting.
+/// Tests deduplication, because no API shows the setting. Sends an unmetered event twice and then a marker, and counts
+/// the duplicates once the marker is stored.
 pub(super) async fn check_deduplication(caller: &Caller, cluster: &str) -> Result<(), String> {
     let now = SystemClock.now();
     let prefix = format!("check-{}-{}-", now.0, std::process::id());

@@ -1,4 +1,4 @@
-//! Stripe's meter events (docs.stripe.com/api/billing/meter-event/create): a form for each.
+//! Sends meter events to Stripe, one form request each (docs.stripe.com/api/billing/meter-event/create).
 
 use std::fmt::Write as _;
 
@@ -11,13 +11,13 @@ use crate::config::Mapping;
 use crate::record::{Record, Used, rfc3339};
 use crate::verdict::{Fit, NotTaken};
 
-/// Stripe takes 35 days. An hour is left for clocks and retries.
+/// Stripe accepts events up to 35 days old. One hour is reserved for clock skew and retries.
 const OLDEST_MS: u64 = (35 * 24 - 1) * 3_600_000;
-/// And five minutes ahead.
+/// Stripe accepts timestamps up to five minutes in the future.
 const AHEAD_MS: u64 = 4 * 60_000;
-/// A value has 15 digits at most. Byte-seconds can have more, and go as several events.
+/// Stripe values have at most 15 digits. Byte-seconds can exceed that, and are then split into several events.
 const LARGEST: i128 = 999_999_999_999_999;
-/// As so many at most: 1 PiB that is held for an hour needs 4,054.
+/// The maximum number of events per record. Storing 1 PiB for an hour needs 4,054.
 const PARTS: i128 = 100_000;
 
 /// Values in a configured unit have at most this many decimals.
@@ -40,7 +40,7 @@ fn convert(mapping: &Mapping, used: &Used) -> (i128, u32) {
 pub(super) fn fit(mapping: &Mapping, record: &Record, now: Timestamp) -> Fit {
     match mapping.event(record).map(|event| &event.usage.used) {
         Err(fit) => fit,
-        // With another time it would be billed in another period.
+        // Changing the timestamp would bill the usage in another period.
         Ok(used) if now.0.saturating_sub(used.from.0) > OLDEST_MS => Fit::No(format!(
             "Stripe rejects usage older than 35 days, and this usage is from {}; bill this usage \
              manually, or skip it with `since`",
@@ -78,7 +78,7 @@ pub(super) async fn send(caller: &Caller, mapping: &Mapping, records: &[Record])
             ]);
             let answer =
                 caller.post("/v1/billing/meter_events", "application/x-www-form-urlencoded", body).await?;
-            // That refusal has no code, only its words.
+            // Stripe's duplicate error has no code, so match its message.
             let is_there = answer.json()["error"]["message"].as_str().is_some_and(|message| {
                 message.contains(&format!("already exists with identifier {identifier}"))
             });
@@ -91,7 +91,7 @@ pub(super) async fn send(caller: &Caller, mapping: &Mapping, records: &[Record])
     Ok(())
 }
 
-/// Its first hundred active meters.
+/// Lists Stripe's first 100 active meters.
 pub(super) async fn meters(caller: &Caller) -> Result<Vec<RemoteMeter>, String> {
     let required = [
         ("default_aggregation.formula", "sum"),

@@ -1,4 +1,5 @@
-//! A webhook: CloudEvents in structured or batched mode, signed as Standard Webhooks says (standardwebhooks.com, version `v1`).
+//! Sends CloudEvents to a webhook in structured or batched mode, signed according to Standard Webhooks `v1`
+//! (standardwebhooks.com).
 
 use aws_lc_rs::{digest, hmac};
 use base64::Engine as _;
@@ -15,7 +16,7 @@ use crate::record::{Body, Record};
 use crate::secret::Secret;
 use crate::verdict::NotTaken;
 
-/// A secret has several keys while one replaces another.
+/// Parses the signing keys. A secret has several during key rotation.
 pub(super) fn keys(secret: Option<&Secret>) -> Result<Vec<hmac::Key>, String> {
     let key = |text: &str| {
         let bytes = STANDARD.decode(text.strip_prefix("whsec_")?).ok()?;
@@ -49,7 +50,7 @@ pub(super) async fn send(
     post(caller, events.collect(), in_batches).await.map_err(NotTaken::later)?.verdict()
 }
 
-/// Only a request shows whether the signature passes.
+/// Sends a test event, which is the only way to verify that the signature is accepted.
 pub(super) async fn check(caller: &Caller, cluster: &str, in_batches: bool) -> Result<String, String> {
     let now = SystemClock.now();
     let event =

@@ -1,4 +1,4 @@
-//! A connection to PostgreSQL, encrypted as its `sslmode` says, by the same TLS as everything else.
+//! Connects to PostgreSQL according to `sslmode`, using Meridian's own TLS stack.
 
 use std::io;
 use std::pin::Pin;
@@ -22,7 +22,7 @@ pub(super) struct Dialer {
     tls: Option<ClientTls>,
 }
 
-/// Closed when dropped, also while the server is silent.
+/// A connection that closes when dropped, even if the server is unresponsive.
 pub(super) struct Connection {
     pub client: Client,
     task: JoinHandle<Result<(), tokio_postgres::Error>>,
@@ -39,7 +39,7 @@ impl Dialer {
         sink.secret.as_ref().map(SecretAt::read).transpose()?;
         let scrutiny = match database.sslmode {
             SslMode::Disable => None,
-            // As libpq: a CA that is named is used.
+            // Like libpq, verify against the CA if one is configured.
             SslMode::Prefer | SslMode::Require if sink.tls.ca.is_none() => Some(Scrutiny::Nothing),
             SslMode::Prefer | SslMode::Require | SslMode::VerifyCa => Some(Scrutiny::Authority),
             SslMode::VerifyFull => Some(Scrutiny::Whole),
@@ -58,7 +58,7 @@ impl Dialer {
             SslMode::Prefer => config::SslMode::Prefer,
             SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => config::SslMode::Require,
         });
-        // The server lets go of the locks of a sink that has vanished.
+        // The idle timeout makes the server release the locks of a sink that has disappeared.
         settings.options(format!("-c search_path={schema} -c idle_in_transaction_session_timeout=60s"));
         if let Some(password) = &self.password {
             settings.password(password.read()?.reveal());

@@ -1,5 +1,7 @@
-//! PostgreSQL as a receiver. Rows and position change in one transaction, and the position that is there counts: so each record is there
-//! once, after a commit whose answer was lost, a lost state file, or a database that was put back from a backup.
+//! The PostgreSQL receiver.
+//!
+//! Rows and the position are written in one transaction, and the position in the database is authoritative. Each record
+//! is therefore stored exactly once, even after a lost commit response, a lost state file or a database restore.
 
 mod connect;
 mod tables;
@@ -16,19 +18,19 @@ use crate::position::Position;
 use crate::record::Record;
 use crate::verdict::NotTaken;
 
-/// For connecting and one transaction.
+/// Covers connecting and one transaction.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Postgres {
     dialer: Dialer,
     schema: String,
-    /// One whose tables were looked at.
+    /// A cached connection on which the tables have been checked.
     connection: Option<Connection>,
 }
 
 impl From<tokio_postgres::Error> for NotTaken {
     fn from(error: tokio_postgres::Error) -> Self {
-        // Classes 22 and 23 are about a row's values.
+        // SQLSTATE classes 22 and 23 are caused by a row's values.
         match error.code().and_then(|state| state.code().get(..2)) {
             Some("22" | "23") => Self::Refused(with_causes(&error)),
             _ => Self::later(with_causes(&error)),
@@ -49,7 +51,7 @@ impl Postgres {
         to: &Position,
     ) -> Result<(), NotTaken> {
         let stored = async {
-            // It is kept only if all goes well.
+            // The connection is cached again only on success.
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
                 None => {
@@ -82,7 +84,7 @@ impl Postgres {
         }
     }
 
-    /// Does what a run would do first, and takes it back.
+    /// Performs the setup of a run, then rolls it back.
     pub async fn check(&self, cluster: &str) -> Result<String, String> {
         let checked = async {
             let mut connection = self.dialer.connect().await.map_err(NotTaken::later)?;
@@ -107,7 +109,7 @@ impl Postgres {
         })
     }
 
-    /// Makes the tables what this release needs. Whether there were any.
+    /// Creates or migrates the tables. Returns whether they already existed.
     async fn prepare(&self, transaction: &Transaction<'_>, cluster: &str) -> Result<bool, NotTaken> {
         let schema = &self.schema;
         transaction

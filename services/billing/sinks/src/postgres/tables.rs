@@ -1,15 +1,15 @@
-//! The sink's tables: made, brought to this release's version, and filled. Values reach the server as parameters alone.
+//! Creates, migrates and fills the sink's tables. Values are only ever sent as query parameters.
 
 use serde_json::Value;
 use tokio_postgres::{Error, Transaction};
 
 use crate::record::{Body, Record};
 
-/// What leads to each version from the one before.
+/// The SQL that leads to each schema version from the previous one.
 const STEPS: [&str; 1] = [include_str!("version_1.sql")];
 pub(super) const VERSION: i32 = STEPS.len() as i32;
 
-/// Whose the tables are, and their version. None: there are none.
+/// Returns the cluster that owns the tables and their version. `None` if the tables do not exist.
 pub(super) async fn found(transaction: &Transaction<'_>) -> Result<Option<(String, i32)>, Error> {
     if !transaction.query_one("SELECT to_regclass('sink') IS NOT NULL", &[]).await?.try_get::<_, bool>(0)? {
         return Ok(None);
@@ -18,7 +18,7 @@ pub(super) async fn found(transaction: &Transaction<'_>) -> Result<Option<(Strin
     Ok(Some((row.try_get(0)?, row.try_get(1)?)))
 }
 
-/// From a version, or from none.
+/// Migrates the tables from `from_version`, where 0 means that they do not exist.
 pub(super) async fn upgrade(
     transaction: &Transaction<'_>,
     schema: &str,
@@ -26,7 +26,7 @@ pub(super) async fn upgrade(
     cluster: &str,
     start: &str,
 ) -> Result<(), Error> {
-    // Even IF NOT EXISTS asks for the right to make schemas, which the owner of one need not have.
+    // Even `IF NOT EXISTS` needs the privilege to create schemas, which a schema's owner may lack.
     if transaction.query_one("SELECT current_schema() IS NULL", &[]).await?.try_get(0)? {
         transaction.batch_execute(&format!("CREATE SCHEMA \"{schema}\"")).await?;
     }
@@ -38,7 +38,7 @@ pub(super) async fn upgrade(
     transaction.execute(note, &[&VERSION, &cluster, &start]).await.map(drop)
 }
 
-/// What is there stays as it is.
+/// Inserts the records, leaving existing rows unchanged.
 pub(super) async fn insert(transaction: &Transaction<'_>, records: &[Record]) -> Result<(), Error> {
     let [mut usage, mut adjustments, mut invoices, mut lines] = [const { Vec::new() }; 4];
     for record in records {
@@ -59,7 +59,7 @@ pub(super) async fn insert(transaction: &Transaction<'_>, records: &[Record]) ->
     let all =
         [("usage", usage), ("adjustments", adjustments), ("invoices", invoices), ("invoice_lines", lines)];
     for (table, rows) in all.into_iter().filter(|(_, rows)| !rows.is_empty()) {
-        // Fields go to the columns of their names, and decimal text becomes NUMERIC without a float in between.
+        // Fields map to columns by name, and decimal text becomes NUMERIC without passing through a float.
         let insert = format!(
             "INSERT INTO {table} SELECT * FROM jsonb_populate_recordset(NULL::{table}, $1::text::jsonb) ON CONFLICT DO NOTHING"
         );
@@ -68,7 +68,7 @@ pub(super) async fn insert(transaction: &Transaction<'_>, records: &[Record]) ->
     Ok(())
 }
 
-/// PostgreSQL's text cannot have U+0000.
+/// Replaces U+0000, which PostgreSQL text cannot contain.
 fn without_nul(value: Value) -> Value {
     let mended = |text: String| text.replace('\0', "\u{fffd}");
     match value {

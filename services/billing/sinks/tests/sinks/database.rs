@@ -1,4 +1,5 @@
-//! A real PostgreSQL on loopback, of the programs that infra/postgres/fetch.sh has brought. Ended when dropped.
+//! Runs a real PostgreSQL server on loopback, using the binaries from infra/postgres/fetch.sh. The server stops when
+//! dropped.
 
 use std::io::Write as _;
 use std::net::{TcpListener, UdpSocket};
@@ -15,7 +16,7 @@ use tokio_postgres::{NoTls, SimpleQueryMessage};
 
 use crate::rig::KEY;
 
-/// It refuses to run as root.
+/// PostgreSQL refuses to run as root.
 const NOBODY: u32 = 65534;
 
 pub struct Database {
@@ -25,7 +26,7 @@ pub struct Database {
     pub port: u16,
     /// Tests reserve a TCP port by holding the UDP port of the same number.
     _port_lock: UdpSocket,
-    /// The certificate of the CA that has signed its own, which is for 127.0.0.1.
+    /// The certificate of the CA that signed the server's certificate for 127.0.0.1.
     pub ca: String,
 }
 
@@ -48,7 +49,7 @@ impl Database {
         let key = issued.write(folder.path(), "db").unwrap().key.unwrap();
         std::fs::write(folder.path().join("password"), KEY).unwrap();
         let is_root = key.metadata().unwrap().uid() == 0;
-        // Below the ports of outgoing connections, one of which could take it during a restart.
+        // Stay below the ephemeral range, where an outgoing connection could take the port during a restart.
         let (port, _port_lock) = (20_000..32_000)
             .filter_map(|port| Some((port, UdpSocket::bind(("127.0.0.1", port)).ok()?)))
             .find(|(port, _)| TcpListener::bind(("127.0.0.1", *port)).is_ok())
@@ -97,12 +98,12 @@ impl Database {
         self.run("pg_ctl", "start -w -D data -l log");
     }
 
-    /// As a crash does it.
+    /// Stops the server immediately, like a crash.
     pub fn down(&self) {
         self.run("pg_ctl", "stop -w -D data -m immediate");
     }
 
-    /// Rows with `;` between them, and columns with `|`.
+    /// Runs `sql` and returns the rows separated by `;`, with columns separated by `|`.
     pub async fn ask(&self, sql: &str) -> String {
         let tcp = TcpStream::connect(("127.0.0.1", self.port)).await.unwrap();
         let mut settings = tokio_postgres::Config::new();

@@ -1,4 +1,4 @@
-//! The file of sinks, their secrets, and the state file: what is refused, and in which words.
+//! Tests the errors for invalid configuration, secret and state files.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
@@ -7,12 +7,12 @@ use crate::rig::{Rig, sink, until};
 use crate::stream::Stream;
 use crate::webhook::hook;
 
-/// Stands where no secret belongs, and is never repeated.
+/// A misplaced secret, which must never appear in an error.
 const SECRET: &str = "hunter2";
 
 #[test]
 fn a_file_that_is_wrong_is_refused_by_sink_and_key() {
-    // Files are only read here: nothing is dialled.
+    // These files are only parsed, so no connection is made.
     let hook = |more: &str| sink("webhook", "https://hook.invalid", more);
     let database =
         |more: &str| format!("[[sink]]\nname = 'db'\nkind = 'postgres'\ndatabase = 'a'\nuser = 'b'\n{more}");

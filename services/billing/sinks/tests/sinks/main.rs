@@ -1,4 +1,5 @@
-//! Sinks without a node: frames from memory go through the whole pipeline, to stand-ins on loopback and to a real PostgreSQL.
+//! Sink tests without a node. In-memory frames pass through the whole pipeline to mock services on loopback and a real
+//! PostgreSQL.
 
 mod database;
 mod files;

@@ -1,4 +1,4 @@
-//! The sink for PostgreSQL, with a real server.
+//! Tests the PostgreSQL sink against a real server.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
     assert_eq!(database.ask(totals).await, format!("12345678901234567890.02|12345678901234567890.02|{name}"));
     let backup = database.ask("SELECT position FROM sink").await;
 
-    // The server crashes, and comes back.
+    // The server crashes and restarts.
     let story = async {
         stream.window(US, 1, &[(SHOP, u64::MAX)]);
         until("it is stored", || rig.standing().sent == 8).await;
@@ -64,14 +64,14 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
         "the database knows where it is"
     );
 
-    // Back to a backup, but for one row that stays.
+    // Simulate restoring a backup, except that one newer row remains.
     database
         .ask(&format!("DELETE FROM usage WHERE quantity IN (10, 100); UPDATE sink SET position = '{backup}'"))
         .await;
     rig.once(&stream).await;
     assert_eq!(database.ask(SUMS).await, all);
 
-    // A rule of the company's own refuses a row.
+    // A constraint added by the operator rejects a row.
     database.ask("ALTER TABLE usage ADD CONSTRAINT lucky CHECK (quantity <> 13)").await;
     stream.window(US, 3, &[(SHOP, 2), (LAB, 13)]);
     rig.once(&stream).await;
@@ -109,7 +109,7 @@ async fn sslmode_means_what_it_means_to_libpq() {
             "{host} {mode} {ca}: {told}"
         );
     };
-    // Its certificate is not for this name.
+    // The server's certificate is not valid for this name.
     let alias = "localhost";
     finds("127.0.0.1", "verify-full", "ca", ", encrypted").await;
     finds("127.0.0.1", "verify-full", "other", "certificate").await;

@@ -1,4 +1,4 @@
-//! Regions that are restored, and books that a client folds.
+//! Tests sinks after a region is restored, and ledgers built on the client.
 
 use meridian_ledger::{Booked, Books};
 use meridian_rating::{Meter, Month};
@@ -44,11 +44,11 @@ async fn frames_of_before_a_restore_that_come_late_are_made_up_for() {
     stream.window(US, 0, &[(SHOP, 1)]);
     stream.window(US_RESTORED, 1, &[(SHOP, 20)]);
     rig.once(&stream).await;
-    // Another region had them. They seal a window that the new incarnation has sealed too.
+    // These frames survived in another region. They seal a window that the new incarnation has also sealed.
     stream.window(US, 1, &[(SHOP, 300), (LAB, 4000)]);
     hook.inside().down_at = Some(3);
     rig.fails(&stream).await;
-    // The run has ended between the two adjustments, and both lanes grow before the next.
+    // The run stopped between the two adjustments, and both lanes grow before the next run.
     stream.egress(US, 2, &[(LAB, 50_000)]);
     stream.window(US_RESTORED, 2, &[(SHOP, 600_000)]);
     hook.inside().down_at = None;

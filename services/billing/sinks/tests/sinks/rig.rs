@@ -1,4 +1,4 @@
-//! A folder with a file of sinks and their secrets, and runs of it.
+//! A temporary directory with a sink configuration and secrets, and helpers to run the sinks.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -12,11 +12,11 @@ use tempfile::TempDir;
 
 use crate::stream::Stream;
 
-/// What the services and the database know their caller by.
+/// The API key of the mock services, and the database password.
 pub const KEY: &str = "sk_test_of_the_stand_ins";
-/// What webhooks are signed with.
+/// The key that webhook requests are signed with.
 pub const SIGNING: [u8; 32] = [b'k'; 32];
-/// What must happen does within this.
+/// The deadline for anything that a test waits for.
 const LONG: Duration = Duration::from_secs(120);
 
 pub struct Rig {
@@ -28,7 +28,7 @@ pub fn whsec(key: &[u8]) -> String {
     format!("whsec_{}", STANDARD.encode(key))
 }
 
-/// A sink that is called as its kind.
+/// Returns the configuration of a sink that is named after its kind.
 pub fn sink(kind: &str, url: &str, more: &str) -> String {
     let secret = if kind == "webhook" { "signing" } else { "key" };
     format!("[[sink]]\nname = '{kind}'\nkind = '{kind}'\nurl = '{url}'\nsecret_file = '{secret}'\n{more}\n")
@@ -59,7 +59,7 @@ impl Rig {
         Config::read(&self.path("sinks.toml"))
     }
 
-    /// The sinks that did not get through, each with its reason.
+    /// Runs the sinks and returns those that failed, each with its error.
     pub async fn run(&self, stream: &Stream, once: Option<Duration>) -> Result<Vec<String>, SinkError> {
         let [look_every, first_pause, longest_pause] = [5, 2, 20].map(Duration::from_millis);
         let pace = Pace { once, look_every, first_pause, longest_pause };
@@ -68,19 +68,19 @@ impl Rig {
         Ok(failed.iter().map(|(sink, error)| format!("{sink}: {error}")).collect())
     }
 
-    /// A run that gets through.
+    /// Runs the sinks until they catch up, and asserts that none fails.
     pub async fn once(&self, stream: &Stream) {
         assert_eq!(self.run(stream, Some(LONG)).await.unwrap(), [""; 0]);
     }
 
-    /// A run that gives up at its first failure.
+    /// Runs without retries and returns the error of the one sink that fails.
     pub async fn fails(&self, stream: &Stream) -> String {
         let failed = self.run(stream, Some(Duration::ZERO)).await.unwrap();
         assert_eq!(failed.len(), 1, "{failed:?}");
         failed.concat()
     }
 
-    /// A run for as long as something else takes. Then it is dropped, as a kill ends it.
+    /// Runs the sinks until `scenario` completes, then drops the run as if it were killed.
     pub async fn during(&self, stream: &Stream, other: impl Future<Output = ()>) {
         tokio::select! {
             ended = self.run(stream, None) => panic!("the run has ended: {ended:?}"),
@@ -92,7 +92,7 @@ impl Rig {
         meridian_sinks::check(&self.config().unwrap(), stream).await.unwrap().remove(0).found
     }
 
-    /// Of the first sink.
+    /// Returns the status of the first sink.
     pub fn standing(&self) -> Standing {
         meridian_sinks::status(&self.config().unwrap(), None).unwrap().remove(0)
     }

@@ -1,4 +1,4 @@
-//! Stripe, Lago and OpenMeter, as their stand-ins take them.
+//! Tests the Stripe, Lago and OpenMeter sinks against mock services.
 
 use serde_json::json;
 
@@ -8,7 +8,8 @@ use crate::stream::{DAY, LAB, SHOP, STRAY, Stream, US};
 
 const STRIPES_VALUE: &str = "/payload[value]";
 
-/// Each kind, and where its events have their value and their customer.
+/// Starts a mock of each service. Returns its kind, the mock, the JSON pointer to an event's value, and the customer
+/// field with its expected value.
 async fn each() -> [(&'static str, StandIn, &'static str, (&'static str, &'static str)); 3] {
     [
         (
@@ -55,7 +56,7 @@ async fn a_check_finds_a_wrong_key_and_meters_that_are_missing() {
         assert!(rig.check(&stream).await.is_ok(), "{kind}");
         assert!(service.count() == 0 && !rig.path("sinks.state").exists());
 
-        // The stand-ins repeat the key that they were shown.
+        // The mocks echo the key that they receive.
         rig.write("key", &format!("{KEY}_revoked"));
         let said = [
             rig.check(&stream).await.unwrap_err(),

@@ -1,4 +1,5 @@
-//! Receivers on loopback, written from what their makers publish. They refuse what the real ones are known to refuse.
+//! Mock receivers on loopback, based on the vendors' documentation. They reject what the real services are known to
+//! reject.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -17,22 +18,22 @@ use crate::rig::{KEY, SIGNING};
 
 #[derive(Default)]
 pub struct Inside {
-    /// What it has taken, by id.
+    /// The accepted events, by id.
     pub taken: BTreeMap<String, Value>,
-    /// How often it was sent what it had.
+    /// The number of duplicate events received.
     pub doubles: usize,
     pub requests: usize,
-    /// It is down once it has so many.
+    /// The mock returns 503 once it has accepted this many events.
     pub down_at: Option<usize>,
-    /// The next answers, with their Retry-After.
+    /// The status and `Retry-After` value of the next responses.
     pub next: VecDeque<(u16, String)>,
-    /// It takes the next request, and its answer is lost.
+    /// If set, the next request is processed but its response is lost.
     pub loses_answer: bool,
-    /// It refuses events that have this.
+    /// Requests that contain this text are rejected.
     pub dislikes: Option<&'static str>,
-    /// Overrides settings of the meter that it lists.
+    /// Overrides settings of the listed meter.
     pub meter_settings: Value,
-    /// OpenMeter with its default configuration.
+    /// Disables deduplication, like OpenMeter's default configuration.
     pub keeps_duplicates: bool,
     /// The events of `sink check`, as OpenMeter lists them.
     pub probes: Vec<Value>,
@@ -73,7 +74,7 @@ impl StandIn {
         self.inside().taken.len()
     }
 
-    /// Of the numbers, as text, that events have at this place.
+    /// Sums the numeric strings at `pointer` in the accepted events.
     pub fn sum(&self, pointer: &str) -> i128 {
         let number = |event: &Value| Some(event.pointer(pointer)?.as_str().unwrap().parse::<i128>().unwrap());
         self.inside().taken.values().filter_map(number).sum()
@@ -124,7 +125,7 @@ impl Asked {
             .then(|| (401, json!({ "error": format!("Invalid API Key: {shown}") })))
     }
 
-    /// None: they are not what their media type says, or lack what CloudEvents 1.0 requires.
+    /// Parses the body. `None` if it does not match its media type or lacks an attribute that CloudEvents 1.0 requires.
     fn cloud_events(&self) -> Option<Vec<Value>> {
         let events = match (self.media_type(), serde_json::from_str(&self.body).ok()?) {
             ("application/cloudevents+json", one @ Value::Object(_)) => vec![one],
@@ -144,7 +145,7 @@ fn is_text(value: &Value) -> bool {
     value.as_str().is_some_and(|text| !text.is_empty())
 }
 
-/// HMAC-SHA256 by RFC 2104, and not by the library that the sink signs with.
+/// Implements HMAC-SHA256 from RFC 2104, independently of the library that the sink signs with.
 fn signature(key: &[u8], message: &str) -> String {
     let padded = |pad: u8| (0..64).map(|at| key.get(at).unwrap_or(&0) ^ pad).collect::<Vec<u8>>();
     let inner = digest(&SHA256, &[&padded(0x36), message.as_bytes()].concat());
@@ -246,7 +247,7 @@ pub fn lago(inside: &mut Inside, asked: &Asked) -> Answer {
         if !is_whole || event["timestamp"].as_u64().is_none_or(|time| time >= SystemClock.now().0 / 100) {
             return refuse(json!({ at.to_string(): { "timestamp": ["invalid_format"] } }));
         }
-        // None of the batch is kept then.
+        // A duplicate makes Lago discard the whole batch.
         if inside.taken.contains_key(event["transaction_id"].as_str().unwrap()) {
             inside.doubles += 1;
             return refuse(json!({ at.to_string(): { "transaction_id": ["value_already_exist"] } }));

@@ -1,4 +1,5 @@
-//! The stream system/usage in memory: regions us and eu, tenants shop and lab of organisation acme, and tenant stray of none.
+//! An in-memory `system/usage` stream. It has regions us and eu, tenants shop and lab in organisation acme, and tenant
+//! stray in none.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,15 +20,14 @@ pub const STRAY: u32 = 13;
 pub const CLUSTER: &str = "5f0c1d2e-0000-4000-8000-000000000001";
 pub const DAY: u64 = 86_400_000;
 pub const WINDOW: u64 = 60_000;
-/// What would be SQL, markup or the end of a text, if it were not kept as text.
+/// A name that would inject SQL or markup, or end a C string, if it were not escaped.
 pub const ODD_NAME: &str = "Ä'); DROP TABLE usage; -- \"<b>\0";
 
 pub struct Stream {
     pub cluster: String,
-    /// When window 0 begins.
+    /// The start of window 0, in Unix milliseconds.
     pub start: u64,
     pub lanes: RefCell<BTreeMap<Origin, Vec<Bytes>>>,
-    /// How many frames were read.
     pub read: Cell<usize>,
     pub is_away: Cell<bool>,
     facts: Cell<u64>,
@@ -70,7 +70,7 @@ impl Stream {
         self.lanes.borrow_mut().entry(origin).or_default().push(value.into());
     }
 
-    /// In eu's lane, which is read after that of us.
+    /// Appends a fact to eu's lane, which is read after that of us.
     fn fact(&self, fact: Fact) {
         self.facts.set(self.facts.get() + 1);
         let fact = v1::BillingFact { number: self.facts.get(), at_ms: self.start, fact: Some(fact) };
@@ -110,7 +110,7 @@ impl Stream {
         }));
     }
 
-    /// A gateway reports that tenants have read so many bytes in a window.
+    /// Appends a gateway report with each tenant's egress bytes in `window`.
     pub fn egress(&self, origin: Origin, window: u64, rows: &[(u32, u64)]) {
         let number = *self.reports.borrow_mut().entry(origin).and_modify(|number| *number += 1).or_insert(1);
         let row = |&(tenant, egress_bytes)| v1::CountedRow { tenant, egress_bytes, ..Default::default() };
@@ -169,7 +169,8 @@ impl Stream {
         }));
     }
 
-    /// Four records of windows, an adjustment, an invoice and a credit note. 1,527 bytes are acme's, and 1 is nobody's.
+    /// Adds four window records, an adjustment, an invoice and a credit note. Of the egress, 1,527 bytes belong to acme
+    /// and 1 to no organisation.
     pub fn with_some_of_each(self) -> Self {
         self.window(US, 0, &[(SHOP, 1000), (LAB, 20), (STRAY, 1)]);
         self.window(EU, 0, &[(SHOP, 500)]);

@@ -1,4 +1,4 @@
-//! What a webhook gets, and how the pipeline bears outages, kills and refusals.
+//! Tests webhook payloads, and how the pipeline handles outages, kills and rejections.
 
 use std::time::Duration;
 
@@ -67,7 +67,7 @@ async fn a_sink_that_is_down_for_a_day_holds_up_no_other_and_loses_nothing() {
         (StandIn::start(stand_ins::webhook).await, StandIn::start(stand_ins::openmeter).await);
     let rig = Rig::new(&(sink("webhook", &hook.url, "") + &sink("openmeter", &other.url, "")));
     let stream = Stream::new();
-    // Within the records of one frame.
+    // The receiver goes down between two records of one frame.
     hook.inside().down_at = Some(1);
     let day = async {
         for hour in 0..24 {
@@ -143,7 +143,7 @@ async fn what_is_refused_for_good_is_set_aside_told_and_tried_by_the_next_run() 
             assert_eq!((hook.sum(QUANTITY), rig.standing().set_aside), (201, 2));
         }
         assert!(rig.said().contains("SetAside") && rig.said().contains("not that one"), "{}", rig.said());
-        // As a crash leaves it.
+        // Append a partial line, as a crash would leave.
         let file = rig.standing().refused_file;
         std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + "{\"id\":\"5f").unwrap();
         hook.inside().dislikes = None;

@@ -1,4 +1,4 @@
-//! Which context the commands about contexts mean: the same as all others.
+//! Tests that the `context` commands select the same context as all other commands.
 
 use std::process::Output;
 

@@ -1,4 +1,4 @@
-//! `consume --group`: what a member has printed is committed, and nothing else.
+//! Tests that `consume --group` commits exactly the events that it has printed.
 
 use std::io::{BufRead as _, BufReader};
 
@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use super::support::FakeServer;
 use super::{Running, at, code, command, err, file, json, out, text, wait_until};
 
-/// A stream with three events, and a group that gives its member the one partition.
+/// Starts a server with a three-event stream, and a group that assigns the only partition to its member.
 fn region() -> FakeServer {
     let server = FakeServer::start(24, 1);
     let folder = TempDir::new().unwrap();
@@ -34,7 +34,7 @@ fn a_member_goes_on_behind_what_was_written_out() {
     assert_eq!(committed(&server), 2);
     assert!(server.last_heartbeat().leaves, "others need not wait");
 
-    // As if the last one had gone without a word.
+    // Simulate a previous member that disappeared without leaving the group.
     server.bus.reassign(|assignment| assignment[0].repeated_before_hlc = u64::MAX);
     let output = at(&server, &["consume", "s", "--group", "g", "--limit", "1", "--with-metadata"]);
     let row = json(&output);

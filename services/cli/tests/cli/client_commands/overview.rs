@@ -1,4 +1,4 @@
-//! The whole cluster at a glance: `lag`, `top` and `node show`, at nodes that answer for all regions, and at older ones.
+//! Tests `lag`, `top` and `node show` against nodes that report on all regions, and against older nodes.
 
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};
@@ -53,12 +53,12 @@ fn top_prints_a_single_page_for_pipes() {
     assert!(out(&old).contains("7 events, 70 B"), "{}", err(&old));
 }
 
-/// Runs `top` in a terminal of its own, presses a key once there is a page, and gives the exit code, all that was drawn, and whether the
-/// terminal was set afterwards as it was before. None: this machine has no `script`.
+/// Runs `top` in a pseudo-terminal and presses `key` once a page is drawn. Returns the exit code, the output and
+/// whether the terminal settings were restored. `None` if `script` is not installed.
 fn in_a_terminal(key: u8, variables: &str) -> Option<(String, String, bool)> {
     let server = FakeServer::start(63, 1);
     let meridian = env!("CARGO_BIN_EXE_meridian");
-    // Ctrl-C reaches the shell as well.
+    // Trap INT, because Ctrl-C reaches the shell too.
     let line = format!(
         "trap : INT; stty cols 80 rows 24; before=$(stty -g); {variables} {meridian} top --endpoint {}; code=$?; \
          [ \"$before\" = \"$(stty -g)\" ] && echo as-before; echo exit-$code",

@@ -1,4 +1,4 @@
-//! What is asked before something is deleted, and what counts as an answer where nobody can be asked.
+//! Tests the confirmation prompt before a deletion when stdin is not a terminal.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -22,7 +22,7 @@ fn nobody_is_asked_without_a_terminal_but_a_no_that_is_piped_in_counts() {
         if let Some(input) = input {
             stdin.write_all(input.as_bytes()).unwrap();
         }
-        // Open to the end: a service may hold the other end and never write.
+        // Keep stdin open until the command exits, like a service that holds the pipe and never writes.
         let output = deleting.end();
         drop(stdin);
         let is_there = server.bus.snapshot("t").is_ok();
@@ -33,7 +33,7 @@ fn nobody_is_asked_without_a_terminal_but_a_no_that_is_piped_in_counts() {
     assert_eq!(delete(Some("n\n"), &["--yes"]), (0, false));
     assert_eq!(delete(Some("y\n"), &[]), (0, false));
     assert_eq!(delete(None, &[]), (0, false));
-    // What a loop reads is left to it.
+    // The command must not consume input that is meant for a shell loop.
     for stream in ["one", "two"] {
         assert_eq!(code(&at(&server, &["stream", "create", stream])), 0);
     }

@@ -1,4 +1,4 @@
-//! `queue work`: by its end a command says what becomes of its event.
+//! Tests `queue work`, where the command's exit status decides the outcome of its event.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What is proposed to whoever presses Tab.
+//! Tests shell completion.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -25,7 +25,7 @@ fn a_shell_is_told_the_names_that_fit() {
     }
 }
 
-/// What bash proposes at the end of a line, with the words as it takes them apart.
+/// Returns bash's completions at the end of `line`, splitting it into words as bash does.
 fn proposed_by_bash(line: &str) -> Option<String> {
     let mut pieces: Vec<String> = vec![String::new()];
     for letter in line.chars() {
@@ -35,7 +35,7 @@ fn proposed_by_bash(line: &str) -> Option<String> {
             _ => pieces.last_mut().unwrap().push(letter),
         }
     }
-    // Right behind such a letter that is the last piece, and nothing is begun.
+    // Directly after `:` or `=`, that character is the last word and the current word is empty.
     let begun = pieces.last().unwrap().clone();
     let is_new_word = line.ends_with(' ');
     let last = pieces.pop().unwrap();

@@ -1,4 +1,4 @@
-//! Backups as people make them: of a world of two regions, into a folder, and back into the same world and another.
+//! Tests backing up a two-region cluster to a directory, and restoring into the same cluster and a new one.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::{User, World};
 
-/// What a stream has, by partition: the events of each region in their order, without what a restore does not keep.
+/// A stream's events in order, by partition and origin, without the fields that a restore does not preserve.
 type Events = BTreeMap<(u64, String), Vec<Value>>;
 
 pub(super) fn events(user: &User, stream: &str, at: &str) -> Events {
@@ -26,7 +26,7 @@ pub(super) fn events(user: &User, stream: &str, at: &str) -> Events {
     events
 }
 
-/// Whether each of these regions' events came back in their order, and nothing else.
+/// Asserts that each region's events were restored in order, and nothing else.
 pub(super) fn assert_restored(before: &Events, after: &Events) {
     let count = |events: &Events| events.values().map(Vec::len).sum::<usize>();
     assert!(count(before) > 0);
@@ -92,14 +92,14 @@ fn a_backup_grows_is_proven_and_comes_back() {
     let verified = json(&user.does(&verify));
     assert_eq!((&verified["whole"], &verified["same_in_cluster"]), (&true.into(), &520.into()));
 
-    // Whoever may only read events copies these, and is told what is lacking.
+    // A principal that can only consume backs up the events, and is told what is missing.
     user.does(&format!("grant create service:billing consumer cluster {cluster}"));
     user.does(&format!("api-key create service:billing --file billing.key {cluster}"));
     let theirs = json(&user.does(&format!("backup create theirs --json --api-key-file billing.key {us}")));
     assert_eq!(theirs["events"], 520);
     assert!(theirs["lacking"][0].as_str().unwrap().contains("only a cluster owner"), "{theirs}");
 
-    // What a key does not see stays, whatever is pruned. That is no success.
+    // Streams that the key cannot see survive pruning, but the backup is reported as incomplete.
     user.does(&format!("grant delete service:billing consumer cluster {cluster}"));
     user.does(&format!("grant create service:billing consumer shop/* {cluster}"));
     let said = user.is_refused(&format!("backup create theirs --api-key-file billing.key {us}"));
@@ -111,7 +111,7 @@ fn a_backup_grows_is_proven_and_comes_back() {
     let kept = json(&user.does("backup verify theirs --json"));
     assert_eq!((&kept["backup"], &kept["streams"], &kept["events"]), (&2.into(), &2.into(), &520.into()));
 
-    // Only what is new is stored, whichever region it is read from.
+    // Only new events are stored, whichever region they are read from.
     let (stored, orders) = (packs(&backups), events(&user, "orders", &us));
     publish(&user, "orders", 500..600, &eu);
     user.does(&format!("verify orders --wait 30s {cluster}"));
@@ -123,7 +123,7 @@ fn a_backup_grows_is_proven_and_comes_back() {
     assert_eq!(packs(&backups).len(), stored.len() + 1);
     assert!(stored.iter().all(|pack| pack.exists()));
 
-    // As a backup that was killed before its end leaves it: the next one takes up what was stored.
+    // Simulate a backup that was killed before it finished. The next one reuses the stored data.
     std::fs::remove_file(backups.join("backups/00000002.json")).unwrap();
     assert_eq!(json(&user.does("backup verify backups --json"))["events"], 520);
     let again = create(&us);
@@ -133,7 +133,7 @@ fn a_backup_grows_is_proven_and_comes_back() {
     );
     assert_eq!(packs(&backups).len(), stored.len() + 1);
 
-    // It comes back under another name, and goes on where it was interrupted.
+    // Restore under another name, then resume with the rest.
     let all = events(&user, "orders", &us);
     let restore = format!("backup restore backups --stream orders --as again --json {us}");
     let restored = json(&user.does(&format!("{restore} --backup 1")));
@@ -145,7 +145,7 @@ fn a_backup_grows_is_proven_and_comes_back() {
     assert_restored(&all, &events(&user, "again", &us));
     assert_eq!(json(&user.does(&restore))["published"], 0);
 
-    // Never among other events.
+    // A restore never writes into a stream that has other events.
     let refused = user.is_refused(&format!("backup restore backups {us}"));
     assert!(
         refused.contains("nothing was changed")
@@ -155,7 +155,7 @@ fn a_backup_grows_is_proven_and_comes_back() {
     publish(&user, "again", 0..1, &us);
     assert!(user.is_refused(&restore).contains("default/again: the stream already contains other events"));
 
-    // What is there can stay, and the rest come back.
+    // `--missing-only` skips existing streams and restores the rest.
     user.does(&format!("stream delete carts --tenant shop --yes {us}"));
     let missing = json(&user.does(&format!("backup restore backups --missing-only --json {us}")));
     assert_eq!((&missing["streams"], &missing["published"]), (&1.into(), &20.into()), "{missing}");
@@ -168,7 +168,7 @@ fn a_backup_grows_is_proven_and_comes_back() {
         assert!(Instant::now() < deadline, "its events do not go");
         std::thread::sleep(Duration::from_millis(500));
     }
-    // What was gone before the first backup in a place is not missed by the second.
+    // Events deleted before a location's first backup are not reported as missing by the second.
     let later = || json(&user.does(&format!("backup create later --json {us}")));
     later();
     let second = later();
@@ -176,7 +176,7 @@ fn a_backup_grows_is_proven_and_comes_back() {
     assert_eq!(json(&user.does(&restore))["published"], 600);
     assert_eq!(json(&user.does(&restore))["published"], 0, "it is as in the backup");
 
-    // A byte that flips is found.
+    // Verification detects a flipped bit.
     let mut bytes = std::fs::read(&stored[0]).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -186,12 +186,12 @@ fn a_backup_grows_is_proven_and_comes_back() {
     std::fs::write(&stored[0], &bytes).unwrap();
     user.does("backup verify backups");
 
-    // What is no place for this cluster's backups.
+    // Reject a directory that is not a backup location.
     let refused = user.is_refused(&format!("backup create data {us}"));
     assert!(refused.contains("not a backup location and is not empty"), "{refused}");
     assert!(user.is_refused("backup verify data").contains("contains no backups"));
 
-    // Old ones go, and with a full one what they need.
+    // Pruning deletes old backups and, after a full backup, their data too.
     user.does(&format!("stream delete again --yes {us}"));
     let prune =
         |options: &str| json(&user.does(&format!("backup prune backups --keep-last 1 --json {options}")));
@@ -223,7 +223,7 @@ fn a_backup_grows_is_proven_and_comes_back() {
     assert!(user.does(&format!("grant list {cluster}")).contains("service:billing"));
     world.end();
 
-    // A newer format, whatever is in it.
+    // Reject a newer backup format, whatever it contains.
     std::fs::write(backups.join("meridian-backup.json"), r#"{"format":9,"cluster":"x"}"#).unwrap();
     assert!(user.is_refused("backup verify backups").contains("format 9"));
 }

@@ -1,4 +1,4 @@
-//! Billing as people do it, on a world of two regions with windows of a second: from a rate card to an invoice that is proven.
+//! End-to-end billing tests on a two-region cluster with one-second windows, from rate card to verified invoice.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ unit = "B"
 price = 0.01
 "#;
 
-/// Somebody, and the world that their commands go to.
+/// A user together with the cluster that their commands go to.
 struct Operator {
     world: World,
     user: User,
@@ -30,7 +30,7 @@ impl Operator {
     fn start() -> Self {
         let user = clock::mid_month_user();
         let world = World::start(&user, &user.0.path().join("data"), " --secure");
-        // As PowerShell's `>` saves it.
+        // Write the card as UTF-16 with a BOM, as PowerShell's `>` does.
         let wide = [0xfeff].into_iter().chain(CARD.encode_utf16()).flat_map(u16::to_le_bytes);
         std::fs::write(user.0.path().join("list.toml"), wide.collect::<Vec<u8>>()).unwrap();
         Self { world, user }
@@ -48,7 +48,7 @@ impl Operator {
         json(&self.does(&format!("{line} --json")))
     }
 
-    /// The command ends with this code, and says that.
+    /// Asserts that the command exits with `code` and that its stderr contains `expected`.
     fn hears(&self, line: &str, code: i32, words: &str) {
         let output = self.user.run(&Self::at(line));
         let said = String::from_utf8_lossy(&output.stderr);
@@ -71,7 +71,7 @@ impl Operator {
         }
     }
 
-    /// Organisation acme with two tenants of two teams, and an owner whose key is in a file.
+    /// Creates organisation acme with two tenants in two teams, and an owner whose key is in `erp.key`.
     fn makes_acme(&self) {
         self.does("billing start --window 1s");
         self.does("rate-card apply list list.toml");
@@ -86,7 +86,7 @@ impl Operator {
     }
 }
 
-/// The digits of a number that is text: bytes, or the cents of an amount.
+/// Parses a numeric string without its decimal point, which gives bytes or cents.
 fn number(text: &Value) -> i64 {
     text.as_str().unwrap().replace('.', "").parse().unwrap()
 }
@@ -147,7 +147,7 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     assert_eq!([&sealed["number"], &sealed["total"]], [&json!("INV-000001"), &draft["total"]]);
     assert_eq!(operator.sees(seal)["sealed_before"], json!(["INV-000001"]));
 
-    // What is published later changes nothing of the proof.
+    // Events published after sealing do not affect the replay.
     publish(&operator.user, "orders", 300..310, &Operator::at("--tenant shop --region eu"));
     let replayed = operator.sees("invoice replay INV-000001");
     assert_eq!([&replayed["same"], &replayed["replayed_digest"]], [&json!(true), &sealed["digest"]]);
@@ -162,7 +162,7 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     ));
     assert_eq!([&first["frames"][0], &second["frames"][0]], [&frames[0], &frames[1]]);
 
-    // An owner may not read the stream, and gets the same of a node.
+    // An organisation's owner cannot read the usage stream, but gets the same result with `--at-node`.
     operator.hears("invoice replay INV-000001 --api-key-file erp.key", 3, "--at-node");
     assert_eq!(
         operator.sees("invoice replay INV-000001 --at-node --api-key-file erp.key")["replayed_digest"],
@@ -262,7 +262,7 @@ fn terms_are_changed_exported_and_come_back_from_a_backup() {
     assert_eq!(anew.sees("quota list")["limits"], limits);
     assert_eq!(anew.sees("budget list")["thresholds"], json!([50, 100]));
     assert_eq!(anew.sees("billing status")["window_ms"], 1000);
-    // What is there stays as it is.
+    // A restore leaves existing quotas unchanged.
     anew.does("quota set --tenant shop --streams 5");
     assert_eq!(anew.sees(&restore)["terms"]["quotas"], 0);
     assert_eq!(anew.sees("quota list")["limits"]["streams"], 5);

@@ -1,4 +1,4 @@
-//! Consumer groups as people use them: a service in two copies, how far it is, and where it goes on.
+//! End-to-end consumer group tests: two members, lag and resets.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use super::backup::json;
 use super::{READY_WITHIN, User, World};
 
-/// `consume --group` or `queue work` under way; killed if the test fails before its end.
+/// A running `consume --group` or `queue work` process, killed when dropped.
 pub struct Member {
     process: Child,
     out: PathBuf,
@@ -25,7 +25,7 @@ impl Member {
         Self { process: command.spawn().unwrap(), out }
     }
 
-    /// What it has printed: the number of each event, and whether it said that this may have come before.
+    /// Returns each printed event's number and its `may_be_repeated` flag.
     pub fn events(&self) -> Vec<(u64, bool)> {
         let text = std::fs::read_to_string(&self.out).unwrap();
         let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
@@ -36,7 +36,7 @@ impl Member {
         whole.lines().map(event).collect()
     }
 
-    /// Ends it as service managers do.
+    /// Stops the process with SIGTERM, as a service manager does, and returns its events.
     pub fn end(mut self) -> Vec<(u64, bool)> {
         let kill = ["-c", "kill -TERM \"$0\"", &self.process.id().to_string()];
         assert!(Command::new("sh").args(kill).status().unwrap().success());

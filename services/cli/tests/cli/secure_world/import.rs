@@ -1,4 +1,5 @@
-//! An import as people run it. A Kafka listener stands in for Kafka: with TLS and a password, and offsets that do not begin at 0.
+//! End-to-end test of `import kafka`. Meridian's Kafka listener acts as the source, with TLS, a password and offsets
+//! that do not start at 0.
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -27,7 +28,7 @@ fn a_topic_and_its_group_come_over_once_whatever_becomes_of_the_command() {
     }
     let kafka = format!("import kafka --bootstrap-server {broker} {us}");
     let import = format!("{kafka} --command-config good --topic orders --rename orders=copy --json");
-    // Each partition's events in their order, without what tells a copy from them.
+    // Reads each partition's events in order, without the fields that an import changes.
     let events = |stream: &str, more: &str| {
         let read = user.does(&format!("consume {stream} --until-caught-up --with-metadata {us}{more}"));
         let event =
@@ -67,7 +68,7 @@ fn a_topic_and_its_group_come_over_once_whatever_becomes_of_the_command() {
     );
     assert!(!user.does(&format!("stream list {us}")).contains("copy"));
 
-    // Run twice, the later one goes on; killed, the next one does.
+    // A second import takes over from the first. After it is killed, the next one resumes.
     let mut first =
         user.command(&import).stdout(std::fs::File::create(home.join("first")).unwrap()).spawn().unwrap();
     until("the first has caught up", || said("first").contains("publishers_can_switch"));
@@ -87,18 +88,18 @@ fn a_topic_and_its_group_come_over_once_whatever_becomes_of_the_command() {
     assert!(copied.iter().flatten().all(|field| field != "null"), "{:?}", copied[0]);
     assert_eq!(copied, events("orders", ""));
 
-    // The group goes on with the same events, and is not put back afterwards.
+    // The group resumes at the same events, and a later import does not rewind it.
     let read_on = events("copy", " --group billing");
     assert_eq!(last(user.does(&format!("{import} --until-caught-up")))["groups"][0]["state"], "moved");
     assert!(events("copy", " --group billing").is_empty());
     assert_eq!((read_on.len(), read_on), (120, events("orders", " --group billing")));
 
-    // Nor is it put forward once it is reset here.
+    // An import does not advance the group after a local reset either.
     user.does(&format!("group reset copy billing --to start {us}"));
     assert_eq!(last(user.does(&format!("{import} --until-caught-up")))["groups"][0]["state"], "moved");
     assert_eq!(events("copy", " --group billing").len(), 170);
 
-    // What others have published is not taken for copies once all is gone.
+    // Events from other publishers are not mistaken for imported ones after the stream is trimmed.
     user.does(&format!("publish copy --file events.ndjson --key-field key {us}"));
     user.does(&format!("stream trim copy --before now --yes {us}"));
     until("the copies are gone", || events("copy", "").is_empty());
@@ -110,7 +111,7 @@ fn a_topic_and_its_group_come_over_once_whatever_becomes_of_the_command() {
         user.run(&format!("{kafka} --command-config good --topic orders --rename orders=other --dry-run"));
     assert!(String::from_utf8(again.stderr).unwrap().contains("was already imported into stream copy"));
 
-    // It ends when its stream is deleted, though it has nothing to store.
+    // An idle import still ends when its stream is deleted.
     let mut idle =
         user.command(&import).stdout(std::fs::File::create(home.join("idle")).unwrap()).spawn().unwrap();
     until("it has caught up", || said("idle").contains("publishers_can_switch"));
@@ -118,7 +119,7 @@ fn a_topic_and_its_group_come_over_once_whatever_becomes_of_the_command() {
     until("it ends", || idle.try_wait().unwrap().is_some());
     assert!(String::from_utf8(idle.wait_with_output().unwrap().stderr).unwrap().contains("was deleted"));
 
-    // What is dropped of a partition that was empty when an import saw it is missed.
+    // Deleted events are reported even if the partition was empty at the previous import.
     user.does(&format!("stream create late {us}"));
     let late = format!("{kafka} --command-config good --topic late --rename late=later --until-caught-up");
     user.does(&late);

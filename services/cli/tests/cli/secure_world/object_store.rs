@@ -1,4 +1,5 @@
-//! The same backups in a real S3-compatible store: SeaweedFS, which infra/object-store/fetch.sh brings; and in stores that fail.
+//! Tests backups against a real S3-compatible store (SeaweedFS, from infra/object-store/fetch.sh) and against mock
+//! stores that fail.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -11,14 +12,14 @@ use tempfile::TempDir;
 use super::backup::{assert_restored, events, json, publish};
 use super::{User, World};
 
-/// A store on this machine's loopback; ended when dropped.
+/// A SeaweedFS server on loopback, killed when dropped.
 struct Store {
     process: Child,
     port: u16,
     filer: u16,
 }
 
-/// What `infra/object-store/fetch.sh` brought.
+/// Returns the binary that `infra/object-store/fetch.sh` installed, if any.
 fn program() -> Option<PathBuf> {
     let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian"));
     let build = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from).or_else(home)?;
@@ -27,7 +28,7 @@ fn program() -> Option<PathBuf> {
 
 impl Store {
     fn start(weed: &Path, folder: &Path) -> Self {
-        // Of the system's own range, a connection made meanwhile could have got one of them.
+        // Avoid ephemeral ports, which an outgoing connection could take in the meantime.
         let ports = meridian_node::ports::free(8).unwrap();
         let key = |name: &str, actions: &str| {
             format!(
@@ -90,7 +91,7 @@ impl Drop for Store {
     }
 }
 
-/// What a command says of backups in a store at this port.
+/// Runs a command against the store on `port`. Returns its stdout on success and its stderr on failure.
 fn at_store(user: &User, port: u16, key: &str, line: &str) -> Result<String, String> {
     let mut command = user.command(line);
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("AWS_")) {
@@ -133,14 +134,14 @@ fn a_backup_goes_to_an_object_store_and_comes_back() {
     run("reader", &format!("backup restore s3://backups/a/b --stream orders --as again {at}")).unwrap();
     assert_restored(&events(&user, "orders", &at), &events(&user, "again", &at));
 
-    // Who may only read, who is nobody, and what is not there.
+    // A read-only key, an unknown key and an empty location all fail.
     let refused = run("reader", &create).unwrap_err();
     assert!(refused.contains("permission denied to write"), "{refused}");
     let refused = run("nobody", "backup verify s3://backups/a/b").unwrap_err();
     assert!(refused.contains("permission denied to read"), "{refused}");
     assert!(run("writer", "backup verify s3://backups/c").unwrap_err().contains("contains no backups"));
 
-    // With a full one the packs before it go, too.
+    // After a full backup, pruning deletes the earlier packs too.
     let full = json(&run("writer", &format!("{create} --full")).unwrap());
     let prune = "backup prune s3://backups/a/b --keep-last 1 --json --yes";
     let refused = run("reader", prune).unwrap_err();
@@ -156,23 +157,23 @@ fn a_backup_goes_to_an_object_store_and_comes_back() {
 #[test]
 fn a_store_that_fails_is_given_up_in_words() {
     let user = User(TempDir::new().unwrap());
-    // It takes connections, and says nothing.
+    // This store accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = silent.local_addr().unwrap().port();
     let verify = "backup verify s3://backups/a --timeout 1s";
     let begun = Instant::now();
     let refused = at_store(&user, port, "key", verify).unwrap_err();
     assert!(refused.contains("is unreachable") && begun.elapsed() < Duration::from_secs(20), "{refused}");
-    // Nobody listens.
+    // Now nothing listens on the port.
     drop(silent);
     assert!(at_store(&user, port, "key", verify).unwrap_err().contains("is unreachable"));
-    // Without a key nobody is asked at all.
+    // Without an access key, no request is made.
     let refused = at_store(&user, port, "", verify).unwrap_err();
     assert!(refused.contains("AWS_ACCESS_KEY_ID"), "{refused}");
     assert!(user.is_refused("backup verify ftp://x/y").contains("a directory"));
 }
 
-/// A store that gives each request the same answer, in so many parts with a pause before each. Its port.
+/// Starts a store that sends the same response to every request, in `parts` delayed chunks. Returns its port.
 fn store_that_answers(status: &'static str, body: &'static str, parts: usize) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -197,7 +198,7 @@ fn store_that_answers(status: &'static str, body: &'static str, parts: usize) ->
 fn a_slow_store_is_waited_for_and_a_full_one_is_named() {
     let user = User(TempDir::new().unwrap());
     let verify = "backup verify s3://backups/a --timeout 2s";
-    // The answer takes longer than that, and never stands still for so long.
+    // The whole response takes longer than the timeout, but no single pause does.
     let slow = store_that_answers("200 OK", r#"{"cluster":"one that is far away","format":9}"#, 15);
     let said = at_store(&user, slow, "key", verify).unwrap_err();
     assert!(said.contains("format 9"), "its last bytes were read: {said}");

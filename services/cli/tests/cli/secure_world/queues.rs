@@ -1,4 +1,5 @@
-//! Work queues as people use them: two workers, an event that nobody can handle, where it is, and once more when that is mended.
+//! End-to-end work queue test: two workers, an event that always fails, its dead letter, and a redrive after the
+//! handler is fixed.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,7 @@ use super::backup::json;
 use super::groups::{Member, publish, until};
 use super::{User, World};
 
-/// What a worker runs: it prints each event, and fails with number 77. Nothing ends before there is a file `go`.
+/// The worker's handler. It waits for the file `go`, then prints its event, or fails for event 77.
 const SUPERSTITIOUS: &str = r#"event=$(cat)
 until test -e go; do sleep 0.1; done
 case $event in *'\"n\":77,'*) echo 'no such customer' >&2; exit 1;; esac

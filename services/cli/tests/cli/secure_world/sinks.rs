@@ -1,4 +1,5 @@
-//! `meridian sink` on a secure world: a webhook gets of both regions what the cluster says that was used, and an invoice.
+//! Tests `meridian sink` on a secure cluster: a webhook receives both regions' usage, matching the cluster's totals,
+//! and an invoice.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -101,7 +102,7 @@ fn a_webhook_gets_what_was_used_and_billed() {
             && String::from_utf8_lossy(&status.stdout).contains("erp has been failing since")
     );
     hook.lock().is_down = false;
-    // The invoice is in the stream a moment after it is sealed.
+    // The invoice reaches the usage stream shortly after it is sealed.
     while !hook.lock().events.values().any(|event| event["data"]["number"] == "INV-000001") {
         assert!(Instant::now() < give_up + Duration::from_secs(60), "no invoice comes");
         user.does(&sink("run --once"));

@@ -1,4 +1,4 @@
-//! Any events: what is encoded decodes to the same.
+//! Fuzzes encoding: arbitrary events must decode to the same events.
 #![no_main]
 
 #[path = "../harness.rs"]

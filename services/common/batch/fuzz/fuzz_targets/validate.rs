@@ -1,4 +1,5 @@
-//! Any bytes: never a panic, one verdict, and what is taken is what it says.
+//! Fuzzes validation: arbitrary bytes must not panic, `validate` and `decode` must agree, and accepted batches must
+//! match their headers.
 #![no_main]
 
 #[path = "../harness.rs"]

@@ -1,4 +1,4 @@
-//! A gigabyte behind a few kilobytes: refused with the error that names the cap, and never held in memory.
+//! Tests that decompression bombs are rejected with the size cap error and are never held in memory.
 #![cfg(target_os = "linux")]
 
 use std::io::{self, Read, Write};
@@ -11,7 +11,7 @@ use meridian_batch::{BatchError, Codec, Limits, validate};
 const CHILD: &str = "MERIDIAN_TEST_ISOLATED";
 const GIB: u64 = 1 << 30;
 const LIMITS: Limits = Limits::DEFAULT;
-/// The records, the decoder's window, and what growing the one and reading the other takes.
+/// Allows for the records, the decoder's window, and the overhead of growing and reading them.
 const ALLOWED: u64 = 40 << 20;
 
 fn status(field: &str) -> u64 {
@@ -20,9 +20,9 @@ fn status(field: &str) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 1024
 }
 
-/// How much more memory than now this process holds at any time during `work`, in bytes.
+/// Returns the process's peak memory use during `work` above its current use, in bytes.
 fn peak_of(work: impl FnOnce()) -> u64 {
-    // Sets the peak to what is held now (proc(5), clear_refs), or what was freed before would hide what comes.
+    // Reset the peak to the current usage (proc(5), clear_refs), or an earlier peak would hide this one.
     std::fs::write("/proc/self/clear_refs", "5").unwrap();
     let before = status("VmRSS:");
     work();
@@ -52,7 +52,7 @@ fn zstd() -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-/// Snappy shrinks to no less than a twentieth, so this is what fits a batch: 128 MiB.
+/// Snappy compresses at most 20:1, so 128 MiB is about the most that fits in a batch.
 fn snappy() -> Vec<u8> {
     let mut block = snap::raw::Encoder::new().compress_vec(&vec![0; 1 << 20]).unwrap();
     block.splice(..0, (block.len() as u32).to_be_bytes());
@@ -77,20 +77,20 @@ fn bombs_and_lying_lengths_take_no_memory() {
         (Codec::Gzip, gzip()),
         (Codec::Snappy, snappy()),
         (Codec::Lz4, lz4(BlockSize::Max4MB)),
-        // As Kafka and we write it, which is read another way.
+        // The frame format that Kafka and Meridian write, which has its own decoding path.
         (Codec::Lz4, lz4(BlockSize::Max64KB)),
         (Codec::Zstd, zstd()),
     ];
     let lies: [(Codec, &[u8]); 7] = [
-        // A stored block of nothing: Kafka takes it for the end.
+        // An empty stored block, which Kafka treats as the end mark.
         (Codec::Lz4, b"\x04\x22\x4d\x18\x60\x40\x82\0\0\0\x80\0\0\0\0"),
-        // Bare snappy of "4 GiB − 1", in six bytes and then with something behind it.
+        // Raw snappy that declares 4 GiB − 1, first in six bytes and then with trailing data.
         (Codec::Snappy, b"\xff\xff\xff\xff\x0f\0"),
         (
             Codec::Snappy,
             b"\xff\xff\xff\xff\x0f\0aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa",
         ),
-        // A block of "4 GiB − 1", and one that says that it holds 7 MiB.
+        // A block with length 4 GiB − 1, and one that declares 7 MiB of content.
         (Codec::Snappy, b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01\xff\xff\xff\xff\0"),
         (Codec::Snappy, b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01\0\0\0\x05\x80\x80\xc0\x03\0"),
         // Zstandard with a window of 2 GiB, then a single segment of 2 TiB.
@@ -115,7 +115,7 @@ fn bombs_and_lying_lengths_take_no_memory() {
                 "{codec}: {error:?}"
             );
         }
-        // Counts, sizes and lengths at their largest move nothing either.
+        // Maximal counts, sizes and lengths cause no allocation either.
         for records in [&[0xfe, 0xff, 0xff, 0xff, 0x0f][..], &[12, 0, 0, 0, 1, 0xfe, 0xff, 0xff, 0xff, 0x0f]]
         {
             assert!(validate(&raw(0, LIMITS.events as i32, records), &LIMITS).is_err());
@@ -123,7 +123,7 @@ fn bombs_and_lying_lengths_take_no_memory() {
     });
     assert!(grown < 1 << 20, "the lies took {grown} bytes");
 
-    // That this measures what it says: held memory is seen.
+    // Verify that the measurement detects a real allocation.
     let grown = peak_of(|| assert!(vec![1u8; 64 << 20].iter().all(|byte| *byte == 1)));
     assert!(grown > ALLOWED, "64 MiB were held, {grown} bytes were seen");
 }

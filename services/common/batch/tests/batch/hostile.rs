@@ -1,4 +1,4 @@
-//! Batches that lie, one lie each, all with a right CRC: each is refused with the error that names the lie.
+//! Tests that batches with a valid CRC and one defect each are rejected with the matching error.
 
 use crate::common::{TINY, raw, sample, seal};
 use bytes::{BufMut, Bytes};
@@ -8,7 +8,7 @@ use meridian_batch::layout::{
 };
 use meridian_batch::{BatchError, Codec, Limits, RecordFault, decode, validate};
 
-/// The verdict of both ways in, which must be one.
+/// Asserts that `validate` and `decode` reject `batch` with the same error, and returns it.
 fn verdict(batch: &[u8]) -> BatchError {
     let error = validate(batch, &Limits::DEFAULT).expect_err("a lie");
     let decoded = decode(Bytes::copy_from_slice(batch), &Limits::DEFAULT).expect_err("a lie");
@@ -17,7 +17,7 @@ fn verdict(batch: &[u8]) -> BatchError {
     error
 }
 
-/// A sealed batch of one event with this field overwritten.
+/// Returns the error for a one-event batch with `field` written at `offset`.
 fn with(at: usize, field: &[u8]) -> BatchError {
     let mut batch = raw(0, 1, &TINY);
     batch[at..at + field.len()].copy_from_slice(field);
@@ -25,7 +25,7 @@ fn with(at: usize, field: &[u8]) -> BatchError {
     verdict(&batch)
 }
 
-/// The fault of a batch of one such record.
+/// Returns the fault reported for a batch that contains only `record`.
 fn fault(record: &[u8]) -> RecordFault {
     match verdict(&raw(0, 1, record)) {
         BatchError::Record { index: 0, fault } => fault,
@@ -33,7 +33,7 @@ fn fault(record: &[u8]) -> RecordFault {
     }
 }
 
-/// A record of this body, with its right length.
+/// Prefixes a record body with its length.
 fn framed(body: &[u8]) -> Vec<u8> {
     assert!(body.len() < 64);
     [&[body.len() as u8 * 2], body].concat()
@@ -75,7 +75,7 @@ fn counts() {
             BatchError::TooManyEvents { events: count as usize, limit }
         );
     }
-    // One more than there are, a million more, one less.
+    // Declare one event too many, a million too many, and one too few.
     let short = |index| BatchError::Record { index, fault: RecordFault::CutShort("length") };
     assert_eq!(verdict(&raw(0, 2, &TINY)), short(1));
     assert_eq!(verdict(&raw(0, limit as i32, &TINY)), short(1));
@@ -85,7 +85,7 @@ fn counts() {
         BatchError::RecordsTail { bytes: 7, events: 1 }
     );
     assert!(validate(&raw(0, 2, &[TINY, second].concat()), &Limits::DEFAULT).is_ok());
-    // The header against itself.
+    // Header fields that contradict each other.
     assert_eq!(
         with(LAST_OFFSET_DELTA, &1i32.to_be_bytes()),
         BatchError::LastOffsetDelta { delta: 1, events: 1 }
@@ -224,7 +224,7 @@ fn streams_that_are_not_what_they_claim() {
                 "{codec}: {error:?}"
             );
         }
-        // One whole stream, then a second, or a byte.
+        // A complete stream followed by a second stream, or by one byte.
         let stream = sample(codec)[61..].to_vec();
         for tail in [&stream[..], &[0]] {
             let longer = [&stream[..], tail].concat();
@@ -245,7 +245,7 @@ fn bare_snappy_is_read_too() {
     let framed = sample(Codec::Snappy);
     let records = &sample(Codec::None)[61..];
     let mut bare = framed[..61].to_vec();
-    // One literal: the length, a tag that says "61 bits follow: two bytes of length", the length less one, the bytes.
+    // Encode one literal: the total length, tag 61 (a two-byte length follows), the length minus one, and the bytes.
     bare.put_slice(&[records.len() as u8 | 0x80, (records.len() >> 7) as u8]);
     bare.put_u8(61 << 2);
     bare.put_u16_le(records.len() as u16 - 1);

@@ -1,4 +1,4 @@
-//! Against another implementation of the format, in both directions.
+//! Tests interoperability with the `kafka-protocol` crate in both directions.
 
 use crate::common::{build, codecs, events, producers, sample, sample_events};
 use bytes::{Bytes, BytesMut};
@@ -45,7 +45,7 @@ fn kafka_encode(codec: Codec, records: &[KafkaRecord]) -> Bytes {
     bytes.freeze()
 }
 
-/// Kafka-protocol keeps headers in a map, so their keys have to differ.
+/// `kafka-protocol` stores headers in a map, so their keys must be unique.
 fn unrepeated(mut events: Vec<Event>) -> Vec<Event> {
     for event in &mut events {
         for (i, header) in event.headers.iter_mut().enumerate() {
@@ -93,7 +93,7 @@ proptest! {
     }
 }
 
-/// Records that a codec does not shrink are left alone, so whether each codec is really met is not left to chance.
+/// Incompressible records stay uncompressed, so the property tests may miss a codec. This test covers each one.
 #[test]
 fn every_codec_is_met_both_ways() {
     for codec in Codec::ALL {

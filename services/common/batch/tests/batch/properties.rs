@@ -1,4 +1,4 @@
-//! What holds for every batch.
+//! Properties that must hold for every batch.
 
 use crate::common::{TINY, build, codecs, events, producers, raw, sample, sample_events, seal};
 use bytes::Bytes;
@@ -93,7 +93,8 @@ fn every_flipped_bit_is_seen_where_the_crc_covers_it() {
             bad[at] ^= 1 << (bit % 8);
             let verdict = validate(&bad, &LIMITS);
             match at {
-                // A negative offset, or one with no room for the events after it, is refused; others are as good.
+                // A base offset is rejected if it is negative or the events would overflow it. Any other value is
+                // valid.
                 0..BATCH_LENGTH if verdict.is_err() => {
                     assert!(matches!(verdict, Err(BatchError::BaseOffset(_))), "bit {bit}: {verdict:?}");
                 }
@@ -122,7 +123,7 @@ fn every_cut_and_every_addition_is_refused() {
                 matches!(verdict, Err(BatchError::CutShort { .. } | BatchError::Length { .. })),
                 "{codec} {len}: {verdict:?}"
             );
-            // The same cut by someone who knows how to seal it.
+            // The same truncation with the length and CRC corrected.
             if len >= HEADER_BYTES {
                 let mut cut = batch[..len].to_vec();
                 seal(&mut cut);
@@ -163,7 +164,7 @@ fn the_bytes_are_pinned() {
     golden.extend([0, 0, 0, 58]); // batchLength
     golden.extend([0; 4]); // partitionLeaderEpoch
     golden.push(2); // magic
-    golden.extend(&batch[CRC..ATTRIBUTES]); // sealed below
+    golden.extend(&batch[CRC..ATTRIBUTES]); // crc, recomputed below
     golden.extend([0, 0]); // attributes
     golden.extend([0; 4]); // lastOffsetDelta
     golden.extend([0, 0, 0, 0, 0, 0, 0, 1]); // baseTimestamp

@@ -1,4 +1,4 @@
-//! What the fuzz targets check, on a few thousand inputs from a fixed seed, so that every run of the tests does it.
+//! Runs the fuzz targets' checks on a few thousand inputs from a fixed seed, so that every test run covers them.
 
 #[path = "../../fuzz/harness.rs"]
 mod harness;
@@ -44,7 +44,7 @@ fn random_bytes() {
     }
 }
 
-/// The harness seals with the crate's own CRC; the tests with one of their own. They must agree.
+/// The harness uses the crate's CRC and the tests use an independent one. They must agree.
 #[test]
 fn the_harness_reaches_past_the_crc() {
     let mut batch = sample(Codec::Gzip).to_vec();

@@ -1,18 +1,18 @@
-//! Files that change under a running listener: who stays, who goes, and when.
+//! Tests how changed certificate files affect a running listener and its open connections.
 
 use rustls::HandshakeKind;
 
 use super::*;
 
-/// The CA's own certificate, as text.
+/// Returns the CA's certificate in PEM form.
 fn ca_of(pki: &Pki) -> String {
     std::fs::read_to_string(pki.path("ca.crt")).unwrap()
 }
 
-/// What a read says on a connection whose other end says nothing, within five seconds.
+/// Waits up to five seconds for an idle connection to fail, and returns the error.
 async fn ends(stream: &mut MaybeTlsStream<DuplexStream>) -> String {
     let read = tokio::time::timeout(Duration::from_secs(5), stream.read_u8()).await;
-    read.expect("it ends in time").unwrap_err().to_string()
+    read.expect("the connection should close within the timeout").unwrap_err().to_string()
 }
 
 #[tokio::test(start_paused = true)]
@@ -72,7 +72,7 @@ async fn two_cas_overlap_and_a_client_of_a_removed_one_is_out() {
     let (accepted, connected) = meet(&server, &of_new, &host).await;
     let (mut accepted_new, mut connected_new) = (accepted.unwrap(), connected.unwrap());
     talk(&mut connected_new, &mut accepted_new).await.unwrap();
-    // Both have tickets now, and use them.
+    // Both clients now have session tickets, so this handshake resumes.
     let (accepted, connected) = meet(&server, &of_old, &host).await;
     let (mut resumed, mut resuming) = (accepted.unwrap(), connected.unwrap());
     assert_eq!(resumed.handshake_kind(), Some(HandshakeKind::Resumed));

@@ -1,11 +1,11 @@
-//! Each bad file has a message of its own, which names the file.
+//! Tests that each kind of invalid file has its own error message, which names the file.
 
 use std::os::unix::fs::PermissionsExt as _;
 
 use super::*;
 
 fn refusal(files: TlsFiles) -> String {
-    ServerTls::read(Audience::Clients, files, false).err().expect("it is refused").to_string()
+    ServerTls::read(Audience::Clients, files, false).err().expect("the files should be rejected").to_string()
 }
 
 fn chmod(file: &Path, mode: u32) {
@@ -57,7 +57,7 @@ fn a_key_that_others_can_read_is_refused() {
             &["server.key is accessible to other users", &format!("{mode:04o}"), "chmod 600"],
         );
     }
-    // Root's group may, as where Debian's ssl-cert hands out keys. Who is not root cannot make such a file.
+    // The group may read a root-owned key, as with Debian's ssl-cert. Only root can create such a file.
     let is_root = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(&key).unwrap()) == 0;
     chmod(&key, 0o640);
     assert_eq!(ServerTls::read(Audience::Clients, good.clone(), false).is_ok(), is_root);
@@ -146,7 +146,7 @@ fn what_a_ca_signs_ends_with_it_and_out_of_its_time_it_signs_nothing() {
 
     let started = SystemTime::now();
     for useless in [ca(ago(3 * DAY), ago(DAY)), ca(ahead(DAY), ahead(3 * DAY))] {
-        let refused = useless.issue(&billing, week).err().expect("it signs nothing").to_string();
+        let refused = useless.issue(&billing, week).err().expect("the CA should not issue certificates").to_string();
         assert_says(&refused, &["this CA is valid from ", " until ", "pki init"]);
         assert_reports_time(&refused, started);
     }
@@ -168,13 +168,13 @@ fn a_nodes_own_ca_is_to_cover_its_own_certificate() {
             "ca.crt",
         ],
     );
-    // While one CA replaces another, others may have another file: it starts.
+    // The listener still starts, because peers may trust other CAs during a rotation.
     ServerTls::read(Audience::Nodes(node(3)), uncovered, false).unwrap();
 
     pki.revoke(&["own.crt"]);
     let refused = check(TlsFiles { crl: Some(pki.path("revoked.crl")), ..own }).unwrap_err().to_string();
     assert_says(&refused, &["own.crt is revoked"]);
-    // The CAs of clients are others' than the one that has signed the listener's certificate.
+    // The CA trusted for clients may differ from the one that signed the listener's certificate.
     let server = TlsFiles { ca: Some(other.path("ca.crt")), ..pki.server() };
     ServerTls::check(Audience::Clients, server).unwrap();
 }

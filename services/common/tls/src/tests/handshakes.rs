@@ -1,4 +1,4 @@
-//! Who gets through, and what the others are told: each at its end.
+//! Tests which handshakes succeed, and the error that each side sees when one fails.
 
 use super::*;
 
@@ -43,7 +43,7 @@ async fn who_takes_the_port_for_nodes_for_that_of_clients_is_told_so() {
     let (pki, stranger) = (Pki::new(), Pki::new());
     let peers = pki.node(2);
     let says = ["this is the peer port of node 2 of cluster", "connect to its client listener"];
-    // Which CA it is of matters less.
+    // The wrong port is reported even if the CA is untrusted too.
     for client in [pki.client(), stranger.client()] {
         let (_, here) = refused(&peers, &client, &of_host("localhost")).await;
         assert_says(&here, &says);
@@ -66,7 +66,7 @@ async fn certificates_out_of_their_time_are_refused_with_both_clocks() {
         assert_says(&here, &["the server's certificate ", says, "clock"]);
         assert_reports_time(&here, started);
         assert_says(&there, &["expired or not yet valid"]);
-        // A client does not even dial with one that is of no use.
+        // A client with an invalid certificate fails before the handshake.
         let client = ClientTls::read(pki.issue_for("client", &Subject::Service("b".to_owned()), validity));
         let (near, _far) = duplex(1024);
         let own = client.unwrap().connect(near, &of_host("localhost")).await.err().unwrap().to_string();
@@ -129,7 +129,7 @@ async fn only_nodes_speak_to_nodes_and_nodes_only_to_nodes() {
     assert_says(&there, &["the client's certificate has the wrong extended key usage", "clientAuth"]);
 }
 
-/// What a plain client reads after it has said this.
+/// Sends `request` in plaintext, and returns the server's result and the bytes that it sent back.
 async fn answer(server: &ServerTls, said: &[u8]) -> (Result<(), TlsError>, Vec<u8>) {
     let (mut near, far) = duplex(64 * 1024);
     near.write_all(said).await.unwrap();

@@ -1,4 +1,4 @@
-//! Certificates that were made for the purpose, and connections without a network.
+//! TLS tests with generated certificates and in-memory connections.
 
 mod changes;
 mod files;
@@ -50,7 +50,7 @@ impl Pki {
         self.folder.path().join(name)
     }
 
-    /// A certificate for a day, with this CA as the one to trust.
+    /// Issues a certificate that is valid for a day, and returns files that trust this CA.
     fn issue(&self, name: &str, subject: &Subject) -> TlsFiles {
         self.issue_for(name, subject, Validity::lasting(DAY))
     }
@@ -60,12 +60,12 @@ impl Pki {
         TlsFiles { ca: Some(self.path("ca.crt")), ..files }
     }
 
-    /// The files of a listener for clients at localhost.
+    /// Issues the files for a client listener at localhost.
     fn server(&self) -> TlsFiles {
         self.issue("server", &Subject::Server(vec!["localhost".to_owned(), "127.0.0.1".to_owned()]))
     }
 
-    /// A client that trusts this CA, and shows nothing.
+    /// Returns a client that trusts this CA and presents no certificate.
     fn client(&self) -> ClientTls {
         ClientTls::read(TlsFiles { ca: Some(self.path("ca.crt")), ..TlsFiles::default() }).unwrap()
     }
@@ -75,7 +75,7 @@ impl Pki {
         ServerTls::read(Audience::Nodes(node(id)), files, false).unwrap()
     }
 
-    /// Revokes what is in a file.
+    /// Revokes the certificates in the named files.
     fn revoke(&self, names: &[&str]) {
         let revoked: Vec<CertificateNames> =
             names.iter().map(|name| CertificateNames::of_file(&self.path(name)).unwrap()).collect();
@@ -91,23 +91,24 @@ fn clients(files: TlsFiles) -> ServerTls {
 
 type End = Result<MaybeTlsStream<DuplexStream>, TlsError>;
 
-/// Both ends of a new connection: the server's and the client's.
+/// Opens a connection and returns the server's and the client's result.
 async fn meet(server: &ServerTls, client: &ClientTls, whom: &Whom) -> (End, End) {
     let (near, far) = duplex(64 * 1024);
     tokio::join!(server.accept(far, from()), client.connect(near, whom))
 }
 
-/// What the server says against the client, and what the client hears of it: often only as it reads.
+/// Returns the server's and the client's error for a failed handshake. The client often sees its error only on the
+/// first read.
 async fn refused(server: &ServerTls, client: &ClientTls, whom: &Whom) -> (String, String) {
     let (accepted, connected) = meet(server, client, whom).await;
     let heard = match connected {
         Ok(mut stream) => stream.read_u8().await.unwrap_err().to_string(),
         Err(error) => error.to_string(),
     };
-    (accepted.err().expect("the server refuses").to_string(), heard)
+    (accepted.err().expect("the server should reject the connection").to_string(), heard)
 }
 
-/// Sends a word each way.
+/// Sends a short message in each direction.
 async fn talk(
     near: &mut MaybeTlsStream<DuplexStream>,
     far: &mut MaybeTlsStream<DuplexStream>,

@@ -1,65 +1,68 @@
-//! A replica whose log's end is lost, or may be: damage above the applied mark, or rounds that nothing is known of.
+//! Handles a replica that is *in doubt*: the end of its log may be lost, through damage above the applied mark or
+//! unreadable rounds.
 //!
-//! It may have reported as flushed, and so have let be acknowledged, what it no longer has. So it leads nothing, and says
-//! at every fence that it is unsure, which no election counts. It can follow: once placement has said, in this life, which
-//! epoch was begun last, for its own promises may be lost too. Then it truncates what is beyond its last good frame, and writes
-//! down that it is in doubt, which survives crashes. The doubt is over when it has flushed all that the leader had when the
-//! two logs first agreed: whoever was elected without this node's word has every committed frame, and a leader truncates nothing,
-//! so whatever this node can have lost of what counted is among that. The end is synced before it counts.
+//! Such a replica may have lost frames that it reported as flushed, and that were acknowledged as a result. So it does
+//! not lead, and reports its doubt at every fence, which keeps elections from counting it.
 //!
-//! Of a shard that nobody was ever elected to lead nothing can be missing: there the doubt is over when placement says so. Else a
-//! region that is founded anew on disks that were damaged once would have no leader.
+//! Its promises may be lost too, so it follows only after placement has reported the latest epoch in this boot. It then
+//! truncates everything after its last good frame and persists the doubt, which survives crashes. The doubt ends when
+//! it has flushed everything that the leader had when their logs first matched. That covers all it may have lost,
+//! because a leader elected without this replica has every committed frame and never truncates. The end of the doubt
+//! takes effect only after it is synced.
 //!
-//! Where the log is sound, and only a promise may be hidden, it is not in doubt: it does nothing in any epoch, and answers no fence,
-//! until placement has said which epoch was begun last; that is promised, and written, again.
+//! A shard that never had a leader cannot lack frames, so its doubt ends as soon as placement reports that. Otherwise a
+//! region that is bootstrapped again on once-damaged disks could never elect a leader.
+//!
+//! If the log is intact and only a promise may be lost, the replica is not in doubt. It acts in no epoch and answers no
+//! fence until placement reports the latest epoch, which it then promises and writes again.
 
 use meridian_types::{LeaderEpoch, Seq};
 
 use super::{Home, Replica, Role};
 use crate::Effect;
 
-/// What is in doubt, and how far its mending is.
+/// The first seq that is in doubt, and the progress of recovery.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Doubt {
     from: Seq,
-    /// Placement has said which epoch was begun last.
+    /// Whether placement has reported the latest epoch.
     begun: bool,
     stage: Stage,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The volume tells by itself that it is damaged.
+    /// The doubt is not persisted yet. The damage in the volume still implies it.
     Unwritten,
-    /// It is written down.
+    /// The doubt record has been submitted to the volume.
     Written,
-    /// That it is over is on its way to the volume.
+    /// The record that clears the doubt is submitted, but not yet synced.
     Ending,
 }
 
 impl Replica {
-    /// Frames may be missing from `from` on, or be others than were stored last.
+    /// Marks the frames starting at `from` as possibly missing or stale.
     pub fn set_unsure(&mut self, from: Seq) {
         let doubt = self.doubt.get_or_insert(Doubt { from, begun: false, stage: Stage::Unwritten });
         doubt.from = doubt.from.min(from);
     }
 
-    /// Damage may hide what this replica has promised, though its log is sound.
+    /// Records that damage may hide a promise of this replica, although its log is intact.
     pub fn set_promise_hidden(&mut self) {
         self.promise_hidden = true;
     }
 
-    /// From where on damage may have cost this log what it held.
+    /// Returns the first seq that damage may have destroyed.
     pub fn unsure_from(&self) -> Option<Seq> {
         self.doubt.map(|doubt| doubt.from)
     }
 
-    /// What is to be written down with every frame: a round that is lost must not take the doubt alone with it.
+    /// Returns the doubt to write with every frame, so that losing a single round cannot lose the doubt record.
     pub fn doubt_to_write(&self) -> Option<Seq> {
         self.doubt.filter(|doubt| doubt.stage == Stage::Written).map(|doubt| doubt.from)
     }
 
-    /// Whether a damaged replica still has to be told what placement has begun: [`crate::Input::Begun`].
+    /// Returns whether a damaged replica still needs [`crate::Input::LatestEpoch`].
     pub fn awaits_begun(&self) -> bool {
         !self.may_follow()
     }
@@ -68,7 +71,7 @@ impl Replica {
         !self.promise_hidden && self.doubt.is_none_or(|doubt| doubt.begun)
     }
 
-    /// Whatever was promised had been begun before: with this it is promised again, and written again.
+    /// Promises and persists the latest epoch again. Any lost promise was for this epoch or an earlier one.
     pub(super) fn begun(&mut self, epoch: LeaderEpoch, untouched: bool, out: &mut Vec<Effect>) {
         let was_hidden = std::mem::take(&mut self.promise_hidden);
         let Some(doubt) = &mut self.doubt else {
@@ -78,7 +81,7 @@ impl Replica {
             return;
         };
         doubt.begun = true;
-        // What another group wrote of it, a copy may have lost all the same.
+        // A mirror may still have lost frames that were written under another placement group.
         if untouched && self.home == Home::Origin && self.end().seq == Seq::ZERO {
             self.go_on_without(out);
         }
@@ -96,8 +99,7 @@ impl Replica {
         }
     }
 
-    /// Before it follows for the first time: what is beyond the last good frame goes, and that there may have been more is
-    /// written down.
+    /// Persists the doubt and truncates everything after the last good frame, before the replica first follows.
     pub(super) fn doubt_in_writing(&mut self, out: &mut Vec<Effect>) {
         if let Some(doubt) = self.doubt.as_mut().filter(|doubt| doubt.stage == Stage::Unwritten) {
             doubt.stage = Stage::Written;
@@ -106,8 +108,8 @@ impl Replica {
         }
     }
 
-    /// What is beyond the last good frame goes, and nobody misses it: a copy that leads asks its origin for it again, and of an
-    /// untouched shard there is nothing.
+    /// Truncates after the last good frame and clears the doubt immediately. This is safe for a mirror's leader, which
+    /// refetches from the origin, and for a shard that never had a leader.
     pub(super) fn go_on_without(&mut self, out: &mut Vec<Effect>) {
         if self.doubt.is_some() {
             self.doubt_in_writing(out);
@@ -116,7 +118,7 @@ impl Replica {
         }
     }
 
-    /// Ends the doubt once nothing can be missing any more.
+    /// Starts to clear the doubt once no frame can be missing.
     pub(super) fn mend(&mut self, out: &mut Vec<Effect>) {
         let follows = matches!(self.role, Role::Follower(_));
         let caught_up = follows && self.has_caught_up();
@@ -128,7 +130,7 @@ impl Replica {
         }
     }
 
-    /// That it is over is synced.
+    /// Ends the doubt after the clearing record is synced.
     pub(super) fn sure(&mut self) {
         self.doubt = self.doubt.filter(|doubt| doubt.stage != Stage::Ending);
     }

@@ -1,6 +1,8 @@
-//! Replicas that lose the end of their logs, and with it what they had reported and promised: whatever happens, nobody
-//! leads without every committed frame. Real replicas; a toy volume, network, and placement, which elects by the rule of
-//! `metadata/driver/election.rs`.
+//! Randomised test in which replicas lose their log ends and promises. It checks that every leader has all committed
+//! frames.
+//!
+//! The replicas are real. The volume, network and placement are simulated, and placement uses the election rule of the
+//! metadata driver.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +19,7 @@ const NODES: usize = 3;
 const SEEDS: u64 = 400;
 const STEPS: usize = 4000;
 
-/// What a volume is asked to write.
+/// An entry queued for the simulated volume.
 #[derive(Clone, Debug)]
 enum Entry {
     Frame(Frame),
@@ -26,13 +28,13 @@ enum Entry {
     Doubt(Option<Seq>),
 }
 
-/// What outlives a process.
+/// The state that survives a restart.
 #[derive(Default)]
 struct Disk {
     log: Vec<Frame>,
     promised: LeaderEpoch,
     doubt: Option<Seq>,
-    /// Recovery would find frames from here on missing.
+    /// The first seq that recovery would report as missing.
     damaged_from: Option<Seq>,
     applied: Seq,
 }
@@ -41,11 +43,11 @@ struct Node {
     id: NodeId,
     boot: u64,
     replica: Replica,
-    /// Its log, synced or not.
+    /// The node's log, including unsynced frames.
     view: Vec<Frame>,
     queue: Vec<Entry>,
     disk: Disk,
-    /// To whom it sends from where on, and in which leadership.
+    /// The leader epoch and next seq for each follower that this node feeds.
     feeds: BTreeMap<NodeId, (LeaderEpoch, Seq)>,
 }
 
@@ -63,7 +65,7 @@ struct Answer {
     unsure: bool,
 }
 
-/// What the seeds have met, so that the test knows that it tested.
+/// Counts the situations that the seeds exercised, to check the test's coverage.
 #[derive(Debug, Default)]
 struct Met {
     damaged: u64,
@@ -84,7 +86,7 @@ struct World {
     begun: LeaderEpoch,
     answers: BTreeMap<NodeId, Answer>,
     elections: Vec<Election>,
-    /// The chains of what any leader has committed.
+    /// The chain hashes of all frames that any leader has committed.
     truth: Vec<Chain>,
     ever_doubted: [bool; NODES],
     met: Met,
@@ -109,7 +111,7 @@ fn opened(id: NodeId, boot: u64, disk: &Disk) -> Replica {
     let recovery = Recovery { applied, lanes, promised: disk.promised };
     let mut replica = Replica::recover(SHARD, id, Boot(boot), Home::Origin, recovery, 16);
     for frame in &disk.log[disk.applied.0 as usize..] {
-        replica.replay(frame).expect("what is stored follows");
+        replica.replay(frame).expect("stored frames should be contiguous");
     }
     for from in [disk.doubt, disk.damaged_from].into_iter().flatten() {
         replica.set_unsure(from);
@@ -158,7 +160,7 @@ impl World {
         let node = &self.nodes[at];
         let leads = node.replica.leads();
         if leads.is_some() && leads != led_before {
-            // The law.
+            // Invariant: a new leader has every committed frame.
             let lacks = (self.truth.iter().enumerate())
                 .find(|(i, chain)| node.view.get(*i).is_none_or(|frame| frame.header.chain != **chain));
             assert!(
@@ -171,7 +173,7 @@ impl World {
             self.met.elected += 1;
             self.met.led_after_doubt += u64::from(self.ever_doubted[at]);
         }
-        // What a step with several effects appends may be to come.
+        // A nested step can run before the outer step's appends are executed, so limit the check to the log.
         let committed = node.view.len().min(node.replica.marks().committed.0 as usize);
         for i in 0..committed {
             let chain = node.view[i].header.chain;
@@ -234,7 +236,7 @@ impl World {
         }
     }
 
-    /// The volume writes what was queued first, and says so.
+    /// Syncs a random prefix of the volume's queue, and reports it to the replica.
     fn sync(&mut self, at: usize) {
         let count = self.nodes[at].queue.len();
         let count = if self.rng.random_bool(0.5) { count } else { self.rng.random_range(0..=count) };
@@ -271,7 +273,7 @@ impl World {
         }
     }
 
-    /// The process ends; with damage, its disk has lost what was at the end, and maybe promises.
+    /// Restarts a node. With `damage`, its disk loses the end of the log and possibly its promises.
     fn restart(&mut self, at: usize, damage: bool) {
         let committed = self.truth.len() as u64;
         let node = &mut self.nodes[at];
@@ -340,7 +342,7 @@ impl World {
         self.words.push((at, boot, NodeId(0), word));
     }
 
-    /// Placement: begins, fences, elects, tells; in this order, but for what is lost and repeated.
+    /// Runs one random placement action: start an epoch, fence, elect or announce. Messages may be lost or repeated.
     fn place(&mut self) {
         let led = self.elections.last().is_some_and(|election| election.epoch == self.begun);
         match self.rng.random_range(0..30) {
@@ -365,7 +367,7 @@ impl World {
                 }
             }
             _ if !self.elections.is_empty() => {
-                // Mostly of the last one; a node may also hear of an old one only now.
+                // Usually announce the latest election, but sometimes an old one.
                 let last = self.elections.len() - 1;
                 let which = if self.rng.random_bool(0.8) { last } else { self.rng.random_range(0..=last) };
                 let at = self.rng.random_range(0..NODES);
@@ -376,7 +378,7 @@ impl World {
         }
     }
 
-    /// What the group has decided by now is told to whoever awaits it.
+    /// Reports the latest epoch to the replica, if it is waiting for it.
     fn ask_for(&mut self, at: usize) {
         if self.nodes[at].replica.awaits_begun() {
             let (epoch, untouched) = (self.begun, self.elections.is_empty());
@@ -400,7 +402,8 @@ impl World {
                 390..=394 => self.step(at, Input::Connected),
                 395..=396 => self.restart(at, false),
                 _ => {
-                    // With two of three in doubt nobody can be elected any more: that is right, and tests little.
+                    // Rarely damage a second node: with two of three in doubt, no election can succeed, which is
+                    // correct but tests little.
                     let sure = |(i, node): (usize, &Node)| i == at || node.replica.unsure_from().is_none();
                     let alone = self.nodes.iter().enumerate().all(sure);
                     let damage = if alone { 0.6 } else { 0.01 };

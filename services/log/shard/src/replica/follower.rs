@@ -1,5 +1,5 @@
-//! A replica that follows: it finds what it has in common with its leader, truncates the rest, takes what follows, and
-//! reports what it has flushed of that.
+//! Implements the follower role: find the last frame in common with the leader, truncate after it, append the leader's
+//! frames, and report flushes.
 
 use meridian_storage::Frame;
 use meridian_types::{LeaderEpoch, NodeId, Seq, SetVersion};
@@ -14,19 +14,20 @@ pub(super) struct Follower {
     pub leader: NodeId,
     set: SetVersion,
     state: State,
-    /// How far this log is known to be the leader's. What was once in common in an epoch stays so: a leader truncates nothing.
+    /// The last frame known to match the leader's log. It never decreases within an epoch, because a leader never
+    /// truncates.
     common: Seq,
     reported: Seq,
-    /// How far the leader has said that its log is committed.
+    /// The highest committed mark received from the leader.
     told: Seq,
-    /// The end of the leader's log when it first agreed with this one in this leadership and life: whatever this node can
-    /// have lost of what counted is at or below it.
+    /// The leader's log end when the logs first matched in this epoch and boot. Any counted frame that this node may
+    /// have lost is at or below it.
     pub goal: Option<Seq>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Asked whether the leader has this.
+    /// Waiting for the leader's response to a probe for `point`.
     Asking {
         attempt: u32,
         at: LogPoint,
@@ -35,12 +36,12 @@ enum State {
 }
 
 impl Follower {
-    /// Whether its leader has said where the two logs agree.
+    /// Returns whether the leader has confirmed where the two logs match.
     pub fn is_matched(&self) -> bool {
         self.state == State::Matched
     }
 
-    /// So much came from its leader.
+    /// Records that the log matches the leader's up to `seq`.
     pub fn has_in_common(&mut self, seq: Seq) {
         self.common = self.common.max(seq);
     }
@@ -68,15 +69,15 @@ impl Replica {
         self.ask(self.end(), out);
     }
 
-    /// On a new connection the leader feeds nobody before it is asked.
+    /// Probes the leader after a reconnect, because it feeds a follower only after a probe.
     pub(super) fn probe_again(&mut self, out: &mut Vec<Effect>) {
         if matches!(self.role, Role::Follower(_)) {
             self.ask(self.end(), out);
         }
     }
 
-    /// The leader leads by now: what it was asked before, it has not answered. Or it speaks on a new connection: its answer may be
-    /// lost; where frames have answered instead, this one still has to hear how far the leader's log went.
+    /// Probes again when the leader announces itself: it ignored probes sent before it led, or its response was lost
+    /// with a connection. A follower that was matched by frames alone also still needs the leader's log end.
     pub(super) fn on_leads(&mut self, leader: NodeId, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
         if let Role::Follower(follower) = &self.role
             && (follower.leader, follower.epoch) == (leader, epoch)
@@ -91,14 +92,14 @@ impl Replica {
         let (attempt, doubt) = (self.attempts, self.doubt.is_some());
         if let Role::Follower(follower) = &mut self.role {
             follower.state = State::Asking { attempt, at };
-            // What has come from this leader is its own, though it may have dropped it since.
+            // Frames from this leader are known to match, even if it has dropped them since.
             let applied = at.seq <= self.marks.committed.max(follower.common);
             let message = Message::Probe { epoch: follower.epoch, attempt, at, doubt, applied };
             out.push(Effect::Send { to: follower.leader, message });
         }
     }
 
-    /// The follower, if it is one in this epoch, and what it asks about, if that was this attempt.
+    /// Returns the probed point, if this replica is waiting for the response to `attempt` in `epoch`.
     fn asking(&self, epoch: LeaderEpoch, attempt: u32) -> Option<LogPoint> {
         match &self.role {
             Role::Follower(Follower { epoch: mine, state: State::Asking { attempt: asked, at }, .. })
@@ -119,13 +120,14 @@ impl Replica {
     ) {
         let Some(asked) = self.asking(epoch, attempt) else { return };
         let next = match self.home {
-            // Of two that differ at a seq, the newest frame here of an epoch that the leader has so far; always below
-            // what was asked, so that the questions end.
+            // Next, probe the newest local frame that the leader may have. It is always below the last probe, so
+            // probing terminates.
             Home::Origin => {
                 let newest = self.log.newest(mine.seq.min(asked.seq.prev()), mine.epoch);
                 newest.filter(|point| point.seq >= self.marks.committed)
             }
-            // A copy holds what its origin committed: a shorter leader is only behind, and no difference is honest.
+            // A mirror has only frames that its origin committed. A shorter leader is merely behind, and any other
+            // difference is a fault.
             Home::Copy if mine.seq < asked.seq => match self.log.point(mine.seq) {
                 None => return self.say_what_is_applied(out),
                 next => next,
@@ -134,7 +136,7 @@ impl Replica {
         };
         match next {
             Some(next) => self.ask(next, out),
-            // The leader may have dropped what it would have to compare. What is committed it need not.
+            // The leader may have dropped the frame to compare. A committed point needs no comparison, so probe that.
             None if self.home == Home::Origin && asked.seq > self.marks.committed => {
                 let committed = self.log.point(self.marks.committed).unwrap_or(self.log.base());
                 self.ask(committed, out);
@@ -143,8 +145,8 @@ impl Replica {
         }
     }
 
-    /// More of a copy is applied here than its leader has. Nothing is truncated and nothing in common: the leader is told, so that it gives
-    /// way; or it catches up with the origin.
+    /// Tells a mirror's leader that this replica has applied more than the leader has. Nothing is truncated or matched.
+    /// The leader either steps down or catches up with the origin.
     fn say_what_is_applied(&self, out: &mut Vec<Effect>) {
         if let Role::Follower(follower) = &self.role {
             let (epoch, set, seq) = (follower.epoch, follower.set, self.log.base().seq);
@@ -165,7 +167,8 @@ impl Replica {
         {
             follower.goal = follower.goal.or(end);
             if follower.state == State::Matched {
-                // Frames have answered it before. The leader may have begun to count this node anew.
+                // Frames already answered this probe. Report again, because the leader may have reset this node's
+                // flushed mark.
                 self.report(true, out);
                 return self.mend(out);
             }
@@ -192,7 +195,7 @@ impl Replica {
         self.count_committed(out);
     }
 
-    /// Whether all is flushed here that the leader had when it first agreed with this log.
+    /// Returns whether this replica has flushed everything that the leader had when their logs first matched.
     pub(super) fn has_caught_up(&self) -> bool {
         matches!(&self.role, Role::Follower(Follower { state: State::Matched, goal: Some(goal), common, .. })
             if self.marks.flushed.min(*common) >= *goal)
@@ -205,7 +208,7 @@ impl Replica {
                 .first()
                 .is_some_and(|first| first.header.seq == at.seq.next() && first.follows(at.chain))
         {
-            // They came before the answer, and answer it: their chain says that the leader has what was asked about.
+            // The frames overtook the probe response. Their chain proves that the leader has the probed point.
             self.on_match(epoch, attempt, at, None, out);
         }
         for frame in frames {
@@ -216,7 +219,7 @@ impl Replica {
             let (seq, chain) = (frame.header.seq, frame.header.chain);
             if seq <= self.marks.appended {
                 match self.log.point(seq) {
-                    // Applied long ago, and checked when it came.
+                    // The frame is already applied, and was verified on arrival.
                     None => {}
                     Some(held) if rules::may_stay(held.is(seq, chain)) => {
                         follower.common = follower.common.max(seq);
@@ -226,11 +229,11 @@ impl Replica {
                 continue;
             }
             if seq > self.marks.appended.next() {
-                // Something in between was lost.
+                // Earlier frames were lost in transit, so probe again.
                 return self.ask(self.end(), out);
             }
             if self.home == Home::Origin && frame.header.log_epoch > epoch.in_origin() {
-                // It left a log that its leader does not lead any more.
+                // The frame is from a later epoch, so the sender no longer leads that log.
                 return;
             }
             if let Err(fault) = self.log.check_next(&frame) {
@@ -239,7 +242,7 @@ impl Replica {
             follower.common = seq;
             self.append(frame, out);
         }
-        // What was held already may be flushed already.
+        // Newly matched frames may already be flushed.
         self.report(false, out);
         self.mend(out);
     }
@@ -253,8 +256,8 @@ impl Replica {
         }
     }
 
-    /// Counts as committed what the leader has said to be: of what is in common, for beyond that this log may hold what
-    /// never was.
+    /// Advances the committed mark to the leader's, but not past the matched frames. Later local frames may never have
+    /// been committed.
     fn count_committed(&mut self, out: &mut Vec<Effect>) {
         let Role::Follower(follower) = &self.role else { return };
         let seq = follower.told.min(follower.common);
@@ -277,7 +280,7 @@ impl Replica {
         }
     }
 
-    /// Tells the leader how far this log is flushed; `anew`: even if it was told.
+    /// Reports the flushed mark to the leader if it has advanced, or always if `force` is set.
     pub(super) fn report(&mut self, anew: bool, out: &mut Vec<Effect>) {
         let flushed = self.marks.flushed;
         let Role::Follower(follower) = &mut self.role else { return };

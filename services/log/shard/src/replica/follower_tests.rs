@@ -1,4 +1,4 @@
-//! Replicas that follow: two to three cores, wired by hand.
+//! Tests of the follower role, with two or three replicas and manual message delivery.
 
 use meridian_types::{LogEpoch, SetVersion};
 
@@ -8,7 +8,7 @@ use crate::{Election, ReplicaSet, RequestId};
 
 const NOW: Timestamp = Timestamp(1_000_000);
 
-/// A replica, what is in its volume, and what it said that was not heard yet.
+/// A replica with its simulated volume and its undelivered messages.
 struct Node {
     replica: Replica,
     volume: Vec<Frame>,
@@ -85,7 +85,7 @@ impl Node {
     }
 }
 
-/// Delivers until nobody has anything to say; nodes that are not `on` hear and say nothing.
+/// Delivers messages until none are left. Messages to or from nodes that are not in `connected` are dropped.
 fn talk(nodes: &mut [Node; 3], on: &[u32]) {
     for _ in 0..100 {
         let mut quiet = true;
@@ -111,14 +111,14 @@ fn talk(nodes: &mut [Node; 3], on: &[u32]) {
             return;
         }
     }
-    panic!("they never stop talking");
+    panic!("message delivery did not terminate");
 }
 
 fn three(home: Home) -> [Node; 3] {
     [1, 2, 3].map(|id| Node::new(id, home))
 }
 
-/// Node 1 leads in epoch 1, all follow, and `batches` are committed.
+/// Returns three nodes with `batches` committed batches, where node 1 leads in epoch 1.
 fn led(batches: u64) -> [Node; 3] {
     let mut nodes = three(Home::Origin);
     for node in &mut nodes {
@@ -135,7 +135,7 @@ fn led(batches: u64) -> [Node; 3] {
     nodes
 }
 
-/// What a live feed does: followers ask again, which gives them all that is new.
+/// Simulates a live feed: the followers probe again and so receive all new frames.
 fn feed(nodes: &mut [Node; 3], on: &[u32]) {
     for _ in 0..2 {
         for node in nodes.iter_mut() {
@@ -159,7 +159,7 @@ fn followers_hold_the_leaders_bytes_and_its_commit() {
 #[test]
 fn what_no_majority_had_is_truncated_and_the_new_leaders_log_follows() {
     let mut nodes = led(2);
-    // Cut off from the others, the leader appends what nobody else gets.
+    // The partitioned leader appends frames that no other node receives.
     for i in 10..14 {
         nodes[0].step(Input::Publish(publish(i, 1, None)));
     }
@@ -175,7 +175,7 @@ fn what_no_majority_had_is_truncated_and_the_new_leaders_log_follows() {
     feed(&mut nodes, &[2, 3]);
     assert_eq!(nodes[1].acked, [RequestId(20)]);
     assert_eq!(nodes[0].replica.marks().appended, Seq(7));
-    // It comes back.
+    // The old leader rejoins.
     nodes[0].elected(2, 2);
     talk(&mut nodes, &[1, 2, 3]);
     assert_eq!(nodes[0].truncations, [Seq(3)]);
@@ -195,7 +195,7 @@ fn a_flush_of_a_truncated_frame_does_not_count_for_the_one_in_its_place() {
     }
     nodes[1].sync();
     nodes[0].elected(2, 2);
-    // The leader's frames reach node 1, whose volume still works on the frame that was truncated.
+    // The leader's frames reach node 1 while its volume is still flushing the truncated frame.
     let (mut to_leader, mut to_follower) = (std::mem::take(&mut nodes[0].said), Vec::new());
     for _ in 0..4 {
         for (_, message) in to_leader.drain(..) {
@@ -261,8 +261,8 @@ fn a_fenced_follower_takes_and_reports_nothing_of_the_old_leader() {
     assert_eq!(nodes[0].acked.len(), 1);
 }
 
-/// A fence that comes late, of the epoch in which a leader led until it heard of a higher one: what it has appended since is not
-/// synced.
+/// A late fence for an epoch in which the replica has led must be rejected, because frames appended since the promise
+/// are not synced.
 #[test]
 fn a_fence_of_an_epoch_that_was_led_in_is_refused() {
     let mut nodes = led(1);
@@ -302,7 +302,7 @@ fn a_copys_longer_follower_is_not_truncated_and_counts_only_what_is_in_common() 
         nodes[0].copy(frame.clone());
     }
     nodes[0].sync();
-    // Node 1 had all of it, and nobody else; node 2 leads next with what there is.
+    // Only node 1 has all frames. Node 2 becomes the next leader with a shorter log.
     for node in &mut nodes {
         node.fence(8);
     }
@@ -327,8 +327,8 @@ fn a_copys_longer_follower_is_not_truncated_and_counts_only_what_is_in_common() 
     assert_eq!(nodes[0].volume, nodes[1].volume);
 }
 
-/// A set that is new, of which the majority holds nothing, may elect one that holds nothing. What another has applied is perhaps
-/// nowhere else.
+/// A new replica set with an empty majority may elect an empty leader, while another replica has the only applied
+/// frames.
 #[test]
 fn a_copys_leader_gives_way_to_who_has_more_applied() {
     let origin = led(4);
@@ -344,7 +344,7 @@ fn a_copys_leader_gives_way_to_who_has_more_applied() {
     }
     nodes[0].sync();
     assert_eq!((nodes[0].replica.marks().applied, nodes[0].replica.durable()), (Seq(5), Seq(5)));
-    // As a learner it is let in, for it lacks nothing that the leader has.
+    // Node 1 is accepted as a learner, because it has everything that the leader has.
     for node in &mut nodes[1..] {
         node.fence(8);
     }
@@ -367,7 +367,7 @@ fn a_copys_leader_gives_way_to_who_has_more_applied() {
     talk(&mut nodes, &[1, 2]);
     assert_eq!(nodes[0].replica.follows(), Some((NodeId(2), LeaderEpoch(8))));
     nodes[1] = Node::new(2, Home::Copy);
-    // As a member it is to lead.
+    // As a member, node 1 must take over as leader.
     for node in &mut nodes {
         node.fence(9);
         node.elected(9, 2);
@@ -433,7 +433,7 @@ fn what_is_committed_need_not_be_compared_before_it_is_flushed() {
         panic!("no question")
     };
     assert_eq!((at.seq, applied), (Seq(2), true));
-    // A leader that lacks it all the same is not followed.
+    // If the leader lacks the committed frame anyway, the follower faults.
     nodes[1].hear(NodeId(1), Message::Mismatch { epoch: LeaderEpoch(1), attempt, mine: LogPoint::START });
     assert_eq!(nodes[1].faults, [CopyFault::LeaderLacks { seq: Seq(2) }]);
 }
@@ -455,7 +455,7 @@ fn frames_and_marks_that_overtake_the_answer_are_not_lost() {
     assert_eq!((marks.appended, marks.committed, marks.applied), (Seq(2), Seq(2), Seq(2)));
 }
 
-/// Node 3's process ends, and its disk has lost what is above frame `kept` and the promise.
+/// Restarts node 3 without its promise and without the frames after `surviving`.
 fn lose(nodes: &mut [Node; 3], kept: usize) {
     let volume: Vec<Frame> = nodes[2].volume[..kept].to_vec();
     nodes[2] = Node::new(3, Home::Origin);
@@ -469,7 +469,7 @@ fn lose(nodes: &mut [Node; 3], kept: usize) {
 #[test]
 fn a_damaged_replica_follows_nobody_before_it_knows_what_was_begun() {
     let mut nodes = led(3);
-    // It answered the fence of an election whose outcome it never heard.
+    // Node 3 responds to a fence, but never learns the result of that election.
     nodes[2].fence(2);
     lose(&mut nodes, 2);
     nodes[2].elected(1, 1);
@@ -488,7 +488,8 @@ fn a_damaged_replica_follows_nobody_before_it_knows_what_was_begun() {
     assert_eq!(nodes[2].volume, nodes[1].volume);
 }
 
-/// Its log is sound: once it knows what was begun, it counts as ever, and where it is the only one, it leads again.
+/// The log is intact, so once the replica knows the latest epoch it counts in elections again, and can lead as the sole
+/// replica.
 #[test]
 fn a_replica_whose_promise_may_be_hidden_answers_once_it_knows_what_was_begun() {
     let mut nodes = led(3);
@@ -555,7 +556,7 @@ fn a_doubt_ends_with_what_the_leader_had_when_they_first_agreed_and_once_that_is
     assert_eq!(nodes[2].replica.unsure_from(), Some(Seq(3)), "not before it is synced");
     nodes[2].step(Input::Sure);
     assert_eq!(nodes[2].replica.unsure_from(), None);
-    // What it had reported before it lost it, the leader does not count any more.
+    // The leader counts only the flushes reported after the loss.
     assert_eq!(nodes[0].replica.flushed_by(NodeId(3)), Some(Seq(4)));
 }
 
@@ -577,7 +578,7 @@ fn a_doubt_that_frames_have_answered_asks_again_once_its_leader_speaks_anew() {
     lose(&mut nodes, 2);
     nodes[2].step(Input::Begun { epoch: LeaderEpoch(1), untouched: false });
     nodes[2].elected(1, 1);
-    // The answer to its question is lost; frames come all the same.
+    // The probe gets no response, but frames still arrive.
     nodes[2].said.clear();
     let epoch = LeaderEpoch(1);
     let frames = Message::Frames { epoch, frames: nodes[0].volume[2..].to_vec(), committed: Seq(4) };
@@ -611,7 +612,7 @@ fn one_that_comes_back_is_level_once_it_has_what_was_acknowledged_without_it() {
     assert!(nodes[2].replica.is_level());
 }
 
-/// The leader may have dropped it by then, and have nothing to compare.
+/// The leader may have dropped the frame by then, and so be unable to compare it.
 #[test]
 fn on_a_new_connection_what_came_from_the_leader_is_said_to_be_its_own() {
     let mut nodes = led(1);

@@ -1,4 +1,4 @@
-//! A replica that leads: publishes, the majority, acknowledgements and linearizable reads.
+//! Implements the leader role: publishes, majority commit, acknowledgements and linearizable reads.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,23 +15,23 @@ use crate::producers::ProducerKey;
 use crate::replicas::Majority;
 use crate::{Ack, Choice, Effect, Election, Keep, Producers, Publish, Reject, RequestId, Verdict, rules};
 
-/// A publish whose frame is in the log and not yet committed.
+/// A publish whose frame is appended but not yet committed.
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
     request: RequestId,
     ack: Ack,
 }
 
-/// A read that waits for a majority to confirm the leadership.
+/// A request that waits for a majority to confirm that this replica still leads.
 #[derive(Clone, Debug)]
 struct Read {
     request: RequestId,
     round: u64,
-    /// What holds once it has.
+    /// The effect to emit after the confirmation.
     answer: Effect,
 }
 
-/// A batch that was in the log, above the applied mark, before this leadership.
+/// An unapplied batch that was already in the log when this replica became leader.
 #[derive(Clone, Copy, Debug)]
 struct Inherited {
     producer: Producer,
@@ -43,22 +43,24 @@ struct Inherited {
 pub(super) struct Leader {
     pub epoch: LeaderEpoch,
     pub majority: Majority,
-    /// Commits count only from here on: the epoch's first frame in the origin, what is applied in a copy.
+    /// The lowest seq that this leader may commit: the epoch's first frame in the origin, or the applied mark in a
+    /// mirror.
     pub first: Seq,
-    /// Once a majority has flushed through here, whatever an earlier set may have committed is in this one.
+    /// Once a majority has flushed this seq, the current set has everything that an earlier set may have committed.
     pub settled_at: Seq,
-    /// Covers every appended frame: the index's state, what was inherited above it, and what this leader appended.
-    /// It begins with each leadership, so no truncation ever needs to roll it back.
+    /// Producer state for every appended frame: from the index, from inherited batches, and from this leader's appends.
+    /// It is rebuilt in each epoch, so a truncation never has to roll it back.
     pub producers: Producers,
     inherited: BTreeMap<ProducerKey, Vec<Inherited>>,
-    /// By rising seq.
+    /// Sorted by seq.
     waiting: VecDeque<Waiting>,
-    /// Those who sent again what is not committed yet. Few at any time, and in no order.
+    /// Retries whose original batch is not committed yet. The list is short and unordered.
     duplicates: Vec<Waiting>,
     reads: VecDeque<Read>,
     round: u64,
     confirmed: BTreeMap<NodeId, u64>,
-    /// Of a copy: learners that have more applied than there is here, and how much. They are asked again once that is here.
+    /// For a mirror, the learners that have applied more than this leader has, with their applied marks. They are
+    /// notified when the leader catches up.
     pub beyond: BTreeMap<NodeId, Seq>,
 }
 
@@ -78,7 +80,7 @@ impl Leader {
             self.producers.load_past(stream, partition, id, past);
         }
         for batch in self.inherited.get(&key).into_iter().flatten() {
-            // What is applied by now is in the index's state.
+            // Applied batches are already in the state from the index.
             if batch.at.1 > applied {
                 self.producers.appended((stream, partition), batch.producer, batch.events, batch.at);
             }
@@ -88,7 +90,7 @@ impl Leader {
     pub fn forget(&mut self, applied: Seq) {
         self.producers.forget(applied);
         if applied >= self.first {
-            // `first` is above all that was inherited, or it is all applied.
+            // Either `first_seq` is above all inherited batches, or they are all applied.
             self.inherited.retain(|_, batches| batches.iter().any(|batch| batch.at.1 > applied));
         }
     }
@@ -105,7 +107,7 @@ impl Leader {
         );
     }
 
-    /// Who waits for an answer.
+    /// Returns the IDs of all requests that await a response.
     pub fn requests(&self) -> impl Iterator<Item = RequestId> {
         let reads = self.reads.iter().map(|read| read.request);
         self.waiting.iter().chain(&self.duplicates).map(|waiting| waiting.request).chain(reads)
@@ -126,7 +128,7 @@ impl Replica {
         let end = self.end().seq;
         let first = match self.home {
             Home::Origin => end.next(),
-            // It is committed in its origin, whoever leads here.
+            // A mirror's frames are already committed in the origin, whichever node leads here.
             Home::Copy => self.marks.applied,
         };
         let mut followers: BTreeSet<NodeId> = election.set.members.iter().copied().collect();
@@ -192,7 +194,7 @@ impl Replica {
                         hlc: original.hlc,
                         duplicate: true,
                     };
-                    // Never before its original has committed (fault 17).
+                    // Never acknowledge a duplicate before its original has committed (fault 17).
                     if rules::may_acknowledge_duplicate(original.seq, committed) {
                         out.push(Effect::Ack { request, ack });
                     } else {
@@ -200,7 +202,7 @@ impl Replica {
                     }
                     return;
                 }
-                // An earlier incarnation's frames are all committed: it writes no more.
+                // An earlier incarnation no longer writes, so all its frames are committed.
                 Verdict::DuplicateOf(origin, RememberedBatch { base_offset, seq, hlc, .. }) => {
                     let lane = Lane { origin, ..lane };
                     let ack = Ack { lane, base_offset, seq, hlc, duplicate: true };
@@ -244,13 +246,13 @@ impl Replica {
         self.append(frame, out);
     }
 
-    /// Tells a client that its batch is not stored, once a majority confirms this leadership. A deposed leader may only lack the batch, and the
-    /// client would publish it again under a new sequence or in another partition.
+    /// Rejects a batch, but only after a majority confirms that this replica still leads. A deposed leader may simply
+    /// lack the batch, and the client would then publish it again with a new sequence or in another partition.
     fn reject_if_leading(&mut self, request: RequestId, reject: Reject, out: &mut Vec<Effect>) {
         self.confirm(request, Effect::Reject { request, reject }, out);
     }
 
-    /// Appends rows that the log is to keep. Acknowledged as a batch is; it is in no lane.
+    /// Appends a frame of rows that belongs to no lane. It is acknowledged like a batch.
     pub(super) fn keep(&mut self, keep: Keep, now: Timestamp, out: &mut Vec<Effect>) {
         let Keep { request, tenant, payload } = keep;
         let is_ready = self.is_ready() && self.home == Home::Origin;
@@ -270,12 +272,15 @@ impl Replica {
         self.append(frame, out);
     }
 
-    /// A frame of another origin, from a mirror link. One that follows what an earlier leadership was given, and did not take for it was
-    /// deposed, is no hole: the link asks anew once it hears of this leadership.
+    /// Appends a frame from a mirror link.
+    ///
+    /// Frames requested in an earlier epoch are ignored and do not count as a hole. The link requests them again once
+    /// it learns of the current epoch.
     pub(super) fn copy(&mut self, epoch: LeaderEpoch, frame: Frame, out: &mut Vec<Effect>) {
         let leads = self.leads() == Some(epoch) && self.home == Home::Copy;
         if !leads || self.faulted || frame.header.seq <= self.end().seq {
-            // Not ours to append, or sent twice: what is held was checked when it came.
+            // Ignore the frame if this replica must not append it, or if it is a duplicate. The stored frame was
+            // verified on arrival.
             return;
         }
         if let Err(fault) = self.log.check_next(&frame) {
@@ -286,7 +291,7 @@ impl Replica {
         self.ask_those_beyond(out);
     }
 
-    /// Learners that had more applied than there was here are asked again, once that is here.
+    /// Prompts the learners that were ahead to probe again, once this leader has caught up with them.
     pub(super) fn ask_those_beyond(&mut self, out: &mut Vec<Effect>) {
         let end = self.end().seq;
         if let Role::Leader(leader) = &mut self.role {
@@ -297,7 +302,7 @@ impl Replica {
         }
     }
 
-    /// The fields that every frame of this leader has.
+    /// Returns the header fields that are common to every frame that this leader writes.
     fn fields(&self, now: Timestamp) -> FrameHeader {
         let hlc = self.log.end().hlc;
         FrameHeader {
@@ -318,7 +323,7 @@ impl Replica {
         }
     }
 
-    /// Where this log and a follower's agree, and from where on it is fed.
+    /// Responds to a follower's probe, and starts to feed the follower if the logs match at `point`.
     pub(super) fn on_probe(
         &mut self,
         node: NodeId,
@@ -328,7 +333,7 @@ impl Replica {
         out: &mut Vec<Effect>,
     ) {
         let end = self.end().seq;
-        // The newest frame that both may have: epochs only rise in a log.
+        // Find the newest frame that both logs may have. Epochs never decrease in a log.
         let mine = match at.seq {
             Seq::ZERO => Some(LogPoint::START),
             seq => self.log.newest(seq, at.epoch).or(held),
@@ -343,7 +348,7 @@ impl Replica {
         if doubt {
             leader.majority.forget(node);
         }
-        // Without the frame nothing can be said: it was trimmed, or cannot be read.
+        // Do not respond if the frame was trimmed or is unreadable.
         let Some(mine) = mine else { return };
         if mine != at {
             let message = Message::Mismatch { epoch, attempt, mine };
@@ -372,8 +377,8 @@ impl Replica {
         let Role::Leader(leader) = &mut self.role else { return };
         let current = leader.epoch == epoch && leader.majority.set().version == set;
         if current && self.home == Home::Copy && leader.majority.of(node).is_none() {
-            // It was told that there is less here than it has applied. Where placement was founded anew, the majority of a set may hold
-            // nothing yet, and what another has applied may be nowhere else: that one is to lead. A learner first becomes a member.
+            // The node has applied more than this leader has. After placement is bootstrapped again, a majority may be
+            // empty and that node may have the only copy, so it must lead. A learner first has to become a member.
             if seq <= end {
                 return out.push(Effect::Send { to: node, message: Message::Leads { epoch } });
             }
@@ -389,13 +394,13 @@ impl Replica {
         }
     }
 
-    /// What is committed when a majority has confirmed, after this was asked, that nobody else can have led before.
+    /// Responds with the current committed mark, after a majority confirms that this replica still leads.
     pub(super) fn read(&mut self, request: RequestId, out: &mut Vec<Effect>) {
         let committed = self.marks.committed;
         self.confirm(request, Effect::Readable { request, committed }, out);
     }
 
-    /// Answers a request once a majority has confirmed, after this was asked, that nobody else can have led before.
+    /// Emits `response` once a majority has confirmed, after this call, that no other replica can have become leader.
     fn confirm(&mut self, request: RequestId, answer: Effect, out: &mut Vec<Effect>) {
         let (ready, me) = (self.is_ready(), self.me);
         let Role::Leader(leader) = &mut self.role else {

@@ -1,5 +1,5 @@
-//! A replica's log as the core sees it: its end, its lanes' next offsets, and, for each frame that is not applied yet,
-//! what it takes to truncate it again.
+//! Tracks the log metadata that the replica needs: the log end, each lane's next offset, and enough about each
+//! unapplied frame to truncate it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,7 +10,7 @@ use meridian_types::{Hlc, LogEpoch, Offset, Partition, Seq, ShardId, StreamId};
 use crate::message::LogPoint;
 use crate::{CopyFault, rules};
 
-/// The end of a log.
+/// The point and HLC timestamp of a log's last frame.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct End {
     pub point: LogPoint,
@@ -21,7 +21,7 @@ pub(super) struct End {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unapplied {
     pub end: End,
-    /// Of Events frames: the lane and where the frame begins in it.
+    /// The lane of an Events frame. `None` for other frame kinds.
     pub lane: Option<(StreamId, Partition)>,
     pub base_offset: Offset,
     pub events: u32,
@@ -31,7 +31,7 @@ pub(super) struct Unapplied {
 #[derive(Debug)]
 pub(super) struct Log {
     shard: ShardId,
-    /// The last applied frame: committed, so never truncated.
+    /// The last applied frame. It is committed, so it is never truncated.
     base: End,
     unapplied: VecDeque<Unapplied>,
     lanes: BTreeMap<(StreamId, Partition), Offset>,
@@ -46,7 +46,7 @@ impl Log {
         self.unapplied.back().map_or(self.base, |last| last.end)
     }
 
-    /// The last applied frame.
+    /// Returns the last applied frame.
     pub fn base(&self) -> LogPoint {
         self.base.point
     }
@@ -55,7 +55,7 @@ impl Log {
         self.lanes.get(&lane).copied().unwrap_or(Offset::ZERO)
     }
 
-    /// The frame at `seq`, from the last applied one on.
+    /// Returns the frame at `seq`, if it is between the applied mark and the log end.
     pub fn point(&self, seq: Seq) -> Option<LogPoint> {
         if seq == self.base.point.seq {
             return Some(self.base.point);
@@ -64,7 +64,8 @@ impl Log {
         self.unapplied.get(at).map(|frame| frame.end.point)
     }
 
-    /// The newest frame at or below `seq` whose epoch is at most `epoch`; none: that would be below the applied mark.
+    /// Returns the newest frame at or below `seq` whose epoch is at most `epoch`. `None` if that frame is below the
+    /// applied mark.
     pub fn newest(&self, seq: Seq, epoch: LogEpoch) -> Option<LogPoint> {
         let fits = |point: &LogPoint| point.seq <= seq && point.epoch <= epoch;
         let unapplied = self.unapplied.iter().rev().map(|frame| frame.end.point);
@@ -75,7 +76,7 @@ impl Log {
         self.unapplied.iter()
     }
 
-    /// Frame n+1 after frame n, or nothing.
+    /// Checks that `frame` is a valid successor of the last frame.
     pub fn check_next(&self, frame: &Frame) -> Result<(), CopyFault> {
         let header = &frame.header;
         let End { point: last, hlc } = self.end();
@@ -93,7 +94,7 @@ impl Log {
             return out_of_order("its log epoch decreases");
         }
         if header.log_epoch == LogEpoch(u32::MAX) {
-            // No epoch could follow it.
+            // No later epoch could follow it.
             return out_of_order("its log epoch is the maximum value");
         }
         if header.hlc <= hlc {
@@ -103,7 +104,7 @@ impl Log {
             if header.base_offset != self.next_offset((header.stream, header.partition)) {
                 return out_of_order("its base offset is not the lane's next offset");
             }
-            // The index takes no such frame, and a process that ends on it would end on it again at every start.
+            // The index rejects such a frame, which would crash the process at every start.
             if header.events == 0 || header.base_offset.0.checked_add(u64::from(header.events)).is_none() {
                 return out_of_order("its event count is invalid");
             }
@@ -126,7 +127,7 @@ impl Log {
         });
     }
 
-    /// Drops every frame after `seq`. What is applied was committed and stays: `seq` is not below it.
+    /// Removes every frame after `seq`, which must not be below the applied mark.
     pub fn truncate(&mut self, seq: Seq) {
         assert!(seq >= self.base.point.seq, "a truncation after {seq} would drop applied frames");
         while let Some(frame) = self.unapplied.pop_back_if(|frame| frame.end.point.seq > seq) {
@@ -138,7 +139,7 @@ impl Log {
         }
     }
 
-    /// Goes on behind frames that nobody has any more; all before them is applied.
+    /// Advances the log past dropped frames. All earlier frames must be applied.
     pub fn skip(&mut self, base: End, ends: impl Iterator<Item = ((StreamId, Partition), Offset)>) {
         debug_assert!(self.unapplied.is_empty(), "what comes before is applied");
         self.base = base;
@@ -155,7 +156,7 @@ impl Log {
     }
 }
 
-/// What a log without a frame ends with.
+/// The tip of an empty log.
 impl Default for End {
     fn default() -> Self {
         Self { point: LogPoint::START, hlc: Hlc::ZERO }
@@ -163,7 +164,7 @@ impl Default for End {
 }
 
 impl LogPoint {
-    /// Whether a frame of this seq and chain is the one at this point.
+    /// Returns whether this point identifies the frame with `seq` and `chain`.
     pub(super) fn is(&self, seq: Seq, chain: Chain) -> bool {
         self.seq == seq && self.chain == chain
     }

@@ -1,12 +1,12 @@
 //! The sans-IO replica of one shard.
 //!
-//! `step(input, now) → effects`. In: everything in [`Input`]. Out: everything in [`Effect`], in order. It holds no
-//! frame beyond handing it out, and decides alone what is appended, truncated, committed, applied and acknowledged.
+//! `step` consumes an [`Input`] and produces an ordered list of [`Effect`]s. The replica buffers no frames. It alone
+//! decides what is appended, truncated, committed, applied and acknowledged.
 //!
-//! What it keeps, whatever arrives in whatever order, once, twice or never:
-//! - after a promise it appends, reports, counts, confirms and acknowledges nothing in a lower epoch;
-//! - a fence is answered from the synced end, once the promise is synced;
-//! - what is applied, and so committed, is never truncated.
+//! These invariants hold even if inputs are reordered, duplicated or lost:
+//! - After a promise, it appends, reports, counts, confirms and acknowledges nothing in a lower epoch.
+//! - It responds to a fence with its synced log end, and only after the promise is synced.
+//! - It never truncates applied, and therefore committed, frames.
 
 mod doubt;
 mod follower;
@@ -31,21 +31,21 @@ use follower::Follower;
 use leader::Leader;
 use log::{End, Log};
 
-/// Whether this region is the shard's origin.
+/// Whether this region is the shard's origin or mirrors it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Home {
-    /// It is: the leader accepts publishes and writes its epoch into the log.
+    /// This region is the origin. The leader accepts publishes and writes its epoch into the log.
     Origin,
-    /// It is not: the leader appends what the origin committed, and nothing of its own.
+    /// This region mirrors the shard. The leader appends only frames that the origin committed.
     Copy,
 }
 
-/// What a replica starts from: the index's applied mark and what goes with it.
+/// The persisted state from which a replica starts.
 #[derive(Clone, Debug, Default)]
 pub struct Recovery {
-    /// The last applied frame; none: nothing is applied.
+    /// The last applied frame. `None` if nothing is applied.
     pub applied: Option<AppliedMark>,
-    /// The next offset of each lane, as of that mark.
+    /// The next offset of each lane, as of the applied mark.
     pub lanes: BTreeMap<(StreamId, Partition), Offset>,
     /// The highest promise found in the volume.
     pub promised: LeaderEpoch,
@@ -53,13 +53,13 @@ pub struct Recovery {
 
 #[derive(Debug)]
 enum Role {
-    /// Appends, counts and acknowledges nothing.
+    /// Neither leads nor follows, so it appends, counts and acknowledges nothing.
     Idle,
     Follower(Follower),
     Leader(Box<Leader>),
 }
 
-/// A replica. See the module.
+/// The replication state machine of one shard on one node.
 #[derive(Debug)]
 pub struct Replica {
     shard: ShardId,
@@ -68,35 +68,36 @@ pub struct Replica {
     home: Home,
     role: Role,
     promised: LeaderEpoch,
-    /// The highest promise that is synced.
+    /// The highest promised epoch that is synced to the volume.
     synced: LeaderEpoch,
-    /// Someone waits for the answer to the fence of `promised`.
+    /// Whether a fence for `promised` is waiting for its response.
     asked: bool,
-    /// To be taken up once its epoch's promise is synced.
+    /// An election to act on once the promise for its epoch is synced.
     awaited: Option<Election>,
-    /// The last epoch in which it has led: it leads in none twice.
+    /// The last epoch in which this replica led. It never leads twice in one epoch.
     led: LeaderEpoch,
-    /// The last epoch in which it has led or followed.
+    /// The last epoch in which this replica led or followed.
     acted: LeaderEpoch,
-    /// Numbers the probes.
+    /// Counter that numbers the probes.
     attempts: u32,
-    /// Who asked this replica as the leader of an epoch that it did not lead yet: elections are told in any order.
+    /// Nodes that probed this replica for an epoch before it became that epoch's leader. Replicas learn of an election
+    /// in any order.
     early: BTreeMap<NodeId, LeaderEpoch>,
     log: Log,
     marks: Marks,
-    /// How many producers a leader keeps in memory.
+    /// Number of producers that a leader caches in memory.
     producers: usize,
-    /// What damage may have cost; none: nothing.
+    /// Set while damage may have destroyed the end of the log.
     doubt: Option<Doubt>,
-    /// Damage may hide what it has promised: see `doubt.rs`.
+    /// Whether damage may hide a promise of this replica. See `doubt.rs`.
     promise_hidden: bool,
-    /// The highest epoch of a fence that waits until that is known.
+    /// The highest fence that is deferred until the lost promise is restored.
     fenced: Option<LeaderEpoch>,
     faulted: bool,
 }
 
 impl Replica {
-    /// A replica as its index has it. [`Replica::replay`] adds what its volume holds beyond that.
+    /// Creates a replica from the state in the index. [`Replica::replay`] then adds the later frames from the volume.
     pub fn recover(
         shard: ShardId,
         me: NodeId,
@@ -122,11 +123,11 @@ impl Replica {
             awaited: None,
             led: LeaderEpoch(0),
             acted: LeaderEpoch(0),
-            // An answer to what an earlier life asked may come late.
+            // Derive the counter from the boot, because a response to a probe from an earlier boot may arrive late.
             attempts: (boot.0 as u32).wrapping_sub(1) << 16,
             early: BTreeMap::new(),
             log: Log::new(shard, base, from.lanes),
-            // What is applied was committed and flushed.
+            // Applied frames are always committed and flushed.
             marks: Marks { appended: seq, flushed: seq, committed: seq, applied: seq },
             producers,
             doubt: None,
@@ -138,10 +139,11 @@ impl Replica {
         replica
     }
 
-    /// The next frame that the volume holds beyond the applied mark; it is flushed.
+    /// Adds the next flushed frame that the volume has above the applied mark.
     ///
     /// # Errors
-    /// The frame does not follow: the volume is damaged there, and the replica takes nothing more.
+    /// Fails if the frame does not follow the log. The volume is then damaged at that frame, and the replica is put in
+    /// doubt.
     pub fn replay(&mut self, frame: &Frame) -> Result<(), CopyFault> {
         self.log.check_next(frame).inspect_err(|_| self.set_unsure(frame.header.seq))?;
         self.log.append(&frame.header, producer_of(frame));
@@ -152,7 +154,8 @@ impl Replica {
         Ok(())
     }
 
-    /// A frame of an epoch was only ever taken after that epoch's promise: damage may hide the promise itself.
+    /// Raises the promise to the log's last epoch. A frame is accepted only after its epoch was promised, but damage
+    /// may hide the promise record.
     fn promise_what_is_written(&mut self) {
         if self.home == Home::Origin {
             let written = LeaderEpoch(self.log.end().point.epoch.0);
@@ -161,13 +164,13 @@ impl Replica {
         }
     }
 
-    /// Whether [`Replica::load_producer`] must be called before a batch of this producer is judged.
+    /// Returns whether [`Replica::load_producer`] must be called before a batch from this producer is published.
     pub fn must_load_producer(&self, stream: StreamId, partition: Partition, id: ProducerId) -> bool {
         matches!(&self.role, Role::Leader(leader) if !leader.producers.knows(stream, partition, id))
     }
 
-    /// What the index holds of a producer, as of the applied mark; and of an earlier incarnation's same shard, where it
-    /// has one that knows the producer.
+    /// Loads a producer's state from the index, as of the applied mark. `past` is its state in the same shard of an
+    /// earlier incarnation, if any.
     pub fn load_producer(
         &mut self,
         stream: StreamId,
@@ -181,8 +184,8 @@ impl Replica {
         }
     }
 
-    /// What must be looked up in the applied log before [`Input::From`] is given this message: the newest frame at or
-    /// below this seq whose epoch is at most this one.
+    /// Returns the lookup that the caller must do before it passes `message` in [`Input::PeerMessage`]: find the newest
+    /// applied frame whose seq and epoch do not exceed the returned ones.
     pub fn must_look_up(&self, message: &Message) -> Option<(Seq, LogEpoch)> {
         let Message::Probe { at, .. } = message else { return None };
         let leads = matches!(self.role, Role::Leader(_));
@@ -190,32 +193,31 @@ impl Replica {
         (leads && at.seq > Seq::ZERO && !known).then_some((at.seq, at.epoch))
     }
 
-    /// The marks.
     pub fn marks(&self) -> Marks {
         self.marks
     }
 
-    /// The highest epoch that it has promised.
+    /// Returns the highest epoch that this replica has promised.
     pub fn promised(&self) -> LeaderEpoch {
         self.promised
     }
 
-    /// The last frame of its log.
+    /// Returns the last frame of the log.
     pub fn end(&self) -> LogPoint {
         self.log.end().point
     }
 
-    /// The hlc of its last frame.
+    /// Returns the HLC timestamp of the last frame.
     pub fn hlc(&self) -> Hlc {
         self.log.end().hlc
     }
 
-    /// The chain of its last frame.
+    /// Returns the chain hash of the last frame.
     pub fn chain(&self) -> Chain {
         self.end().chain
     }
 
-    /// The leadership that it holds.
+    /// Returns the epoch in which this replica leads, or `None` if it is not the leader.
     pub fn leads(&self) -> Option<LeaderEpoch> {
         match &self.role {
             Role::Leader(leader) => Some(leader.epoch),
@@ -223,7 +225,7 @@ impl Replica {
         }
     }
 
-    /// The leader that it follows, and in which leadership.
+    /// Returns the leader that this replica follows, and its epoch.
     pub fn follows(&self) -> Option<(NodeId, LeaderEpoch)> {
         match &self.role {
             Role::Follower(follower) => Some((follower.leader, follower.epoch)),
@@ -231,14 +233,14 @@ impl Replica {
         }
     }
 
-    /// Whether it leads and has applied through its epoch's first frame: it accepts publishes, and what it says of its
-    /// committed end is the shard's.
+    /// Returns whether this replica leads and has applied the first frame of its epoch. Only then does it accept
+    /// publishes, and is its committed mark authoritative.
     pub fn is_ready(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if self.marks.applied >= leader.first)
             && self.doubt.is_none()
     }
 
-    /// Whether readers miss nothing here that was acknowledged before it began to lead or to follow.
+    /// Returns whether this replica has applied everything that was acknowledged before it began to lead or follow.
     pub fn is_level(&self) -> bool {
         match &self.role {
             Role::Leader(_) => self.is_ready(),
@@ -247,14 +249,14 @@ impl Replica {
         }
     }
 
-    /// Whether it leads, and all that was in its log when it was elected is at a majority of its set: elections need no
-    /// earlier set any more.
+    /// Returns whether this replica leads, and a majority has everything that was in its log at the election. Elections
+    /// then no longer need any earlier replica set.
     pub fn is_settled(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.majority.agreed() >= leader.settled_at)
     }
 
-    /// How far what is applied here is at a majority of the set, as far as its leader knows. The set may be a new one: what is
-    /// applied was at a majority of some earlier one.
+    /// Returns the last applied frame that the leader knows to be on a majority of the current set. This can be below
+    /// the applied mark, which may have been reached under an earlier set.
     pub fn durable(&self) -> Seq {
         match &self.role {
             Role::Leader(leader) => self.marks.applied.min(leader.majority.agreed()),
@@ -262,7 +264,7 @@ impl Replica {
         }
     }
 
-    /// How far a node that follows this leader has flushed; none: it does not follow, or this is no leader.
+    /// Returns the flushed mark of a follower. `None` if `node` is not a follower, or this replica is not the leader.
     pub fn flushed_by(&self, node: NodeId) -> Option<Seq> {
         match &self.role {
             Role::Leader(leader) => {
@@ -273,7 +275,7 @@ impl Replica {
         }
     }
 
-    /// Takes one input and appends what is to be done to `out`.
+    /// Handles one input and appends the resulting effects to `out`.
     pub fn step(&mut self, input: Input, now: Timestamp, out: &mut Vec<Effect>) {
         match input {
             Input::Fence { epoch } => self.fence(epoch, out),
@@ -309,7 +311,8 @@ impl Replica {
             self.promise(epoch, out);
             self.asked = true;
         } else if epoch < self.promised || epoch <= self.acted || !matches!(self.role, Role::Idle) {
-            // Of an epoch in which it has led or followed since, its log's end is another than when it promised, and not yet synced.
+            // If the replica has led or followed in this epoch, its log end has changed since the promise and may not
+            // be synced.
             let promised = self.promised;
             out.push(Effect::Answer(FenceAnswer::Refused { epoch, promised }));
         } else if self.synced == epoch {
@@ -319,7 +322,7 @@ impl Replica {
         }
     }
 
-    /// From here on nothing is done in a lower epoch.
+    /// Promises not to act in any epoch below `epoch`, and steps down.
     fn promise(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
         self.promised = epoch;
         self.asked = false;
@@ -332,7 +335,8 @@ impl Replica {
         out.push(Effect::Promise(Promise { shard: self.shard, epoch: self.promised, boot: self.boot }));
     }
 
-    /// Ends whatever role it has. What was appended may yet commit under another leader: a retry will meet it.
+    /// Stops leading or following, and rejects pending requests. Appended frames may still commit under another leader,
+    /// where a retry finds them.
     fn step_down(&mut self, out: &mut Vec<Effect>) {
         if let Role::Leader(leader) = std::mem::replace(&mut self.role, Role::Idle) {
             out.push(Effect::StopFeeding);
@@ -347,7 +351,7 @@ impl Replica {
         if epoch != self.promised {
             return;
         }
-        // Judge the fence again: a replica that was removed meanwhile has truncated its log, and must refuse.
+        // Evaluate the fence again: a replica that was removed meanwhile has truncated its log, and must reject it.
         if std::mem::take(&mut self.asked) {
             self.fence(epoch, out);
         }
@@ -356,7 +360,8 @@ impl Replica {
         }
     }
 
-    /// Everything that was queued for the volume before the promise is synced with it, and nothing was queued since.
+    /// Reports the log end. It is durable, because everything queued before the promise was synced with it, and nothing
+    /// was queued since.
     fn answer_fence(&mut self, out: &mut Vec<Effect>) {
         self.asked = false;
         let unsure_from = self.unsure_from();
@@ -374,7 +379,8 @@ impl Replica {
             return;
         }
         if leader == self.me {
-            // A copy's frames are its origin's: what it has lost comes again, and nobody but placement decides that it may.
+            // A mirror in doubt may lead if placement elects it, because it can fetch lost frames from the origin
+            // again.
             let may_lead = self.doubt.is_none() || self.home == Home::Copy;
             if epoch == self.synced && boot == self.boot && self.led < epoch && may_lead {
                 (self.led, self.acted) = (epoch, epoch);
@@ -415,7 +421,7 @@ impl Replica {
             Message::Committed { epoch, seq } => self.on_committed(epoch, seq, out),
             Message::Confirm { epoch, round } => self.on_confirm(node, epoch, round, out),
             Message::Fenced { promised } => {
-                // Its leadership is over, or its leader's is; what follows it comes from placement.
+                // The current epoch is over. Placement announces the next leader.
                 let current = self.leads().or(self.follows().map(|(_, epoch)| epoch));
                 if current.is_some_and(|epoch| epoch < promised) {
                     self.step_down(out);
@@ -425,7 +431,8 @@ impl Replica {
     }
 
     fn on_flushed(&mut self, seq: Seq, chain: Chain, out: &mut Vec<Effect>) {
-        // A frame that was truncated since has been flushed in vain; the truncation's own sync reports what is before it.
+        // Ignore the flush of a frame that has since been truncated. The truncation's own sync reports the frames
+        // before it.
         let stands = self.log.point(seq).is_some_and(|point| point.is(seq, chain));
         if !stands {
             return;
@@ -436,8 +443,8 @@ impl Replica {
         self.advance(out);
     }
 
-    /// Whether the log may go on behind frames that were dropped where they came from, in this leadership. None: not yet, for what came before
-    /// is not applied, or its leader has not said where the two agree.
+    /// Returns whether the log may skip dropped frames in `epoch`. `None` means not yet: earlier frames are still
+    /// unapplied, or the log is not matched with the leader's.
     pub fn may_skip(&self, epoch: LeaderEpoch) -> Option<bool> {
         let agrees = match &self.role {
             Role::Leader(leader) if leader.epoch == epoch && self.home == Home::Copy => true,
@@ -451,7 +458,7 @@ impl Replica {
         self.marks.applied == self.marks.appended
     }
 
-    /// They were committed where they came from, and all of it is stored here.
+    /// Advances the log past a dropped run. The run was committed at its source, and its checkpoint is stored locally.
     fn skip(&mut self, run: &Dropped, out: &mut Vec<Effect>) {
         let mark = run.end();
         if !self.is_all_applied() || mark.seq <= self.marks.applied {
@@ -472,7 +479,7 @@ impl Replica {
         self.advance(out);
     }
 
-    /// What was applied once was committed.
+    /// Restores the committed mark from the volume's applied mark, because applied frames were committed.
     fn was_applied(&mut self, seq: Seq, out: &mut Vec<Effect>) {
         let sound = self.unsure_from().map_or(self.marks.flushed, |from| self.marks.flushed.min(from.prev()));
         self.marks.committed = self.marks.committed.max(seq.min(sound));
@@ -485,7 +492,8 @@ impl Replica {
         out.push(Effect::Append(frame));
     }
 
-    /// Moves the committed mark, acknowledges what it passed, and has applied what may be.
+    /// Advances the committed mark, acknowledges the newly committed publishes, and requests that eligible frames be
+    /// applied.
     fn advance(&mut self, out: &mut Vec<Effect>) {
         if let Role::Leader(leader) = &mut self.role {
             let Marks { appended, flushed, .. } = self.marks;
@@ -504,7 +512,7 @@ impl Replica {
 }
 
 impl Message {
-    /// The leadership in which it is said.
+    /// Returns the leader epoch in which the message was sent.
     fn epoch(&self) -> Option<LeaderEpoch> {
         match self {
             Self::Leads { epoch }
@@ -521,7 +529,7 @@ impl Message {
     }
 }
 
-/// The producer that a frame's batch names. A frame that passed its CRC holds a batch that was validated.
+/// Returns the idempotent producer of a frame's batch. A frame that passed its CRC check contains a validated batch.
 fn producer_of(frame: &Frame) -> Option<Producer> {
     if frame.header.kind != FrameKind::Events {
         return None;

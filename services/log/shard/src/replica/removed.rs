@@ -1,7 +1,7 @@
-//! A replica whose node has no part in the shard any more: the replica set has settled without it.
+//! Handles a replica whose node was removed from the shard's replica set.
 //!
-//! A majority of those that elect now holds all that was ever committed, so whatever is not applied here can count for nothing. It would lie on
-//! this node's disk for ever, with the files around it.
+//! A majority of the new set has every committed frame, so the uncommitted frames on this node are obsolete. They are
+//! truncated, because they would otherwise pin their volume files permanently.
 
 use meridian_types::LeaderEpoch;
 
@@ -9,10 +9,12 @@ use super::{Replica, Role};
 use crate::Effect;
 
 impl Replica {
-    /// `epoch` was begun last, as far as this node knows. Whoever has promised or follows a later one is in a set that this node has not heard
-    /// of yet, and a learner follows without being in any.
+    /// Truncates the uncommitted frames. `epoch` is the latest epoch that this node knows.
+    ///
+    /// Does nothing if the replica has promised a later epoch, because it is then in a set that this node does not know
+    /// yet. The same applies to a learner, which follows without being in any set.
     pub(super) fn removed(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
-        // What may be damaged is left as it is.
+        // Leave a log that may be damaged untouched.
         let is_sound = self.doubt.is_none() && !self.promise_hidden && !self.faulted;
         if self.is_all_applied() || !is_sound {
             return;
@@ -24,7 +26,7 @@ impl Replica {
         if epoch < self.promised || !is_idle {
             return;
         }
-        // Its log is another now than a fence of this epoch was told, or will be.
+        // The log end is about to change, so any fence for this epoch must be rejected from now on.
         self.acted = epoch;
         // A mirror truncates too. Applied frames count as held by the region, but nobody can fetch them from outside the replica set.
         let last = self.log.point(self.marks.committed).unwrap_or_else(|| self.log.base());

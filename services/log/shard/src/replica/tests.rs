@@ -1,4 +1,4 @@
-//! The replica's laws, each in a few steps.
+//! Unit tests of the replica's invariants.
 
 use meridian_storage::FrameHeader;
 use meridian_types::{Incarnation, LogEpoch, Origin, RegionId, SetVersion, ShardNo};
@@ -10,7 +10,7 @@ use crate::{Ack, Choice, Publish, ReplicaSet};
 const ME: NodeId = NodeId(1);
 const NOW: Timestamp = Timestamp(1_000_000);
 
-/// A replica and what it wanted so far.
+/// A replica, with the frames and effects that it has produced.
 struct Rig {
     replica: Replica,
     frames: Vec<Frame>,
@@ -46,7 +46,7 @@ impl Rig {
         out
     }
 
-    /// Fenced, promised, elected.
+    /// Makes the replica the leader: fences it, syncs its promise and elects it.
     fn lead(&mut self, epoch: u32, members: &[u32]) -> Vec<Effect> {
         let epoch = LeaderEpoch(epoch);
         let mut out = self.step(Input::Fence { epoch });
@@ -55,13 +55,13 @@ impl Rig {
         out
     }
 
-    /// The volume syncs up to there.
+    /// Reports that the volume has synced up to `seq`.
     fn flushed(&mut self, seq: u64) -> Vec<Effect> {
         let chain = self.replica.log.point(Seq(seq)).map_or(Chain::GENESIS, |point| point.chain);
         self.step(Input::Flushed { seq: Seq(seq), chain })
     }
 
-    /// A link hands over a frame that it asked for under the leadership there is.
+    /// Delivers a frame from a link, requested in the current epoch.
     fn copy(&mut self, frame: Frame) -> Vec<Effect> {
         let epoch = self.replica.leads().unwrap_or_default();
         self.step(Input::Copy { epoch, frame })
@@ -71,7 +71,7 @@ impl Rig {
         self.step(Input::From { node: NodeId(node), message, held: None })
     }
 
-    /// The volume syncs everything, and the index takes what it may.
+    /// Syncs all frames, and applies those that are eligible.
     fn flush(&mut self) -> Vec<Effect> {
         let mut out = self.flushed(self.replica.marks().appended.0);
         if let Some(through) = applies(&out) {
@@ -223,7 +223,7 @@ fn a_retry_is_answered_once_its_original_commits_and_at_its_offset() {
     assert_eq!(rig.frames.len(), 3, "one epoch start, two batches, no twin");
 }
 
-/// A batch whose partition was chosen by key, in a stream that has grown to eight.
+/// Returns a publish that was partitioned by key, for a stream that now has eight partitions.
 fn chosen(request: u64, producer: Option<(i64, i32)>, among: u32, goes_on: bool) -> Input {
     let choice = Some(Choice { among, of: 8, goes_on });
     Input::Publish(Publish { choice, ..publish(request, 1, producer) })
@@ -257,7 +257,7 @@ fn a_producer_that_comes_from_where_its_key_was_goes_on() {
     assert_eq!(rejects(&rig.step(chosen(4, Some((7, 8)), 8, true))), [hole]);
 }
 
-/// Its client publishes it elsewhere then. A leader that was deposed may only not have heard of it.
+/// After a rejection the client publishes the batch elsewhere, and a deposed leader may simply not have seen it.
 #[test]
 fn that_a_batch_is_not_there_is_said_only_by_a_leader_that_a_majority_confirms() {
     let mut rig = Rig::leading(Home::Origin, &[1, 2, 3]);
@@ -265,7 +265,7 @@ fn that_a_batch_is_not_there_is_said_only_by_a_leader_that_a_majority_confirms()
     let epoch = LeaderEpoch(1);
     rig.hears(2, Message::Probe { epoch, attempt: 1, at: LogPoint::START, doubt: false, applied: false });
     let out = rig.hears(2, Message::Flushed { epoch, set: SetVersion(1), seq: Seq(1) });
-    rig.step(Input::Applied(applies(&out).expect("a majority has it")));
+    rig.step(Input::Applied(applies(&out).expect("a majority should have flushed the frame")));
     let asked = rig.step(chosen(1, Some((7, 0)), 2, false));
     assert_eq!(rejects(&asked), []);
     let round = asked.iter().find_map(|effect| match effect {
@@ -319,7 +319,7 @@ fn a_fenced_leader_stops_counting_and_answers_not_leader() {
     assert_eq!(rig.replica.leads(), None);
 }
 
-/// It would lie on its disk for ever.
+/// The frames would otherwise stay on its disk permanently.
 #[test]
 fn who_has_left_the_replica_set_gives_up_what_may_not_be_committed() {
     let removed = |epoch| Input::Removed { epoch: LeaderEpoch(epoch) };
@@ -331,7 +331,7 @@ fn who_has_left_the_replica_set_gives_up_what_may_not_be_committed() {
     assert_eq!((rig.replica.marks(), rig.replica.promised()), (Marks::default(), LeaderEpoch(2)));
     assert!(rig.step(removed(2)).is_empty(), "there is nothing more");
 
-    // It is in the set again, or copies the log for that, and its node has not heard of it.
+    // The replica has rejoined the set, or is a learner, but its node does not know that yet.
     let mut rig = Rig::leading(Home::Origin, &[1, 2, 3]);
     rig.flush();
     rig.step(Input::Fence { epoch: LeaderEpoch(4) });
@@ -380,7 +380,7 @@ fn a_copy_takes_frame_after_frame_or_faults_and_takes_nothing() {
     assert_eq!(copy.frames, origin.frames[..3], "byte for byte, nothing of its own, nothing twice");
     assert_eq!(applies(&copy.flush()), Some(Seq(3)));
 
-    // The origin came back with another history from frame 4 on.
+    // The origin comes back with a different history from frame 4 on.
     let mut other = Rig::leading(Home::Origin, &[1]);
     other.flush();
     for i in 0..4 {
@@ -391,8 +391,8 @@ fn a_copy_takes_frame_after_frame_or_faults_and_takes_nothing() {
     assert!(copy.copy(origin.frames[3].clone()).is_empty(), "a faulted copy takes nothing");
 }
 
-/// What comes between two leaderships of one node is dropped. A link that has not heard of it, for the process stood still, goes on
-/// with what follows: seed 13006.
+/// Frames that arrive between two epochs of one leader are dropped. A link that missed the change, because the process
+/// was paused, continues with later frames (seed 13006).
 #[test]
 fn what_was_asked_for_under_an_earlier_leadership_is_no_hole() {
     let mut origin = Rig::leading(Home::Origin, &[1]);
@@ -453,7 +453,7 @@ fn a_copy_accepts_no_publish_and_another_shards_frame_neither() {
     origin.step(Input::Fence { epoch: LeaderEpoch(1) }, NOW, &mut out);
     origin.step(Input::Promised { epoch: LeaderEpoch(1) }, NOW, &mut out);
     origin.step(elected(1, 1, &[1]), NOW, &mut out);
-    let Some(Effect::Append(frame)) = out.pop() else { panic!("an epoch start") };
+    let Some(Effect::Append(frame)) = out.pop() else { panic!("expected an EpochStart frame") };
     assert!(matches!(copy.copy(frame)[..], [Effect::Fault(CopyFault::OutOfOrder { .. })]));
 }
 
@@ -507,6 +507,6 @@ fn time_goes_forward_over_a_leader_change_with_an_earlier_clock() {
     next.replica.step(Input::Fence { epoch: LeaderEpoch(2) }, Timestamp(5), &mut out);
     next.replica.step(Input::Promised { epoch: LeaderEpoch(2) }, Timestamp(5), &mut out);
     next.replica.step(elected(2, 1, &[1]), Timestamp(5), &mut out);
-    let Some(Effect::Append(frame)) = out.pop() else { panic!("an epoch start") };
+    let Some(Effect::Append(frame)) = out.pop() else { panic!("expected an EpochStart frame") };
     assert!(frame.header.hlc > old.frames[1].header.hlc);
 }

@@ -1,5 +1,5 @@
-//! Digests of many lanes in one pass: each is that of its lane's frames and of nothing else, and the disk is read about once, however many
-//! lanes there are.
+//! Tests digests of many lanes in one pass: each digest covers exactly its lane's frames, and the disk is read about
+//! once for any number of lanes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ const SHARDS: u16 = 16;
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 1 << 20, max_round_bytes: 128 << 10, stock: 1, reserve_bytes: 0 };
 
-/// Counts what is read from the disk, and may refuse to open any more files.
+/// Counts the bytes read from the disk, and can make file opens fail.
 #[derive(Default)]
 struct Reads {
     bytes: AtomicU64,
@@ -46,7 +46,7 @@ impl Watch for Reads {
     }
 }
 
-/// A node's volume and index, and what was written there.
+/// A node's volume and index, with a record of the frames written to them.
 struct World {
     disk: SimDisk,
     reads: Arc<Reads>,
@@ -76,7 +76,7 @@ impl World {
         Reader::new(self.index.clone(), self.volume.reader())
     }
 
-    /// Writes frames of random partitions of two streams and two origins, in rounds of some each.
+    /// Writes frames to random partitions of two streams and two origins, several in each round.
     fn write(&mut self, frames: usize, partitions: u32, bytes: usize) {
         let mut left = frames;
         while left > 0 {
@@ -134,7 +134,7 @@ impl World {
         self.stored.keys().map(whole).collect()
     }
 
-    /// The digests, and how many bytes were read for them.
+    /// Returns the digests, and the number of bytes read from the disk.
     fn digests(&self, ranges: &[LaneRange]) -> (Vec<LaneDigest>, u64) {
         let before = self.reads.bytes.load(Ordering::Relaxed);
         let mut pass = DigestPass::new(self.reader(), ranges);
@@ -146,7 +146,7 @@ impl World {
         (digests, self.reads.bytes.load(Ordering::Relaxed) - before)
     }
 
-    /// As it is defined: over the frames whose first offset is in the range, up to the first that is damaged.
+    /// Computes the reference digest over the frames whose first offset is in the range, up to the first damaged one.
     fn expected(&self, range: &LaneRange, damaged: Option<Place>) -> (LaneDigest, Option<Offset>) {
         let mut hasher = blake3::Hasher::new();
         let mut digest = LaneDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, damaged: None };
@@ -181,7 +181,7 @@ fn each_digest_is_that_of_its_own_frames_whatever_is_read_beside_them() {
         let bytes = [10, 500, 9_000][seed as usize % 3];
         world.write(400, 1 + seed as u32, bytes);
         let mut ranges = world.whole();
-        // Of some lanes a part, and one of which nothing is held.
+        // Use partial ranges for some lanes, and add a lane that has no data.
         for range in &mut ranges {
             range.of_batches = world.rng.random();
             if world.rng.random_bool(0.5) {
@@ -196,7 +196,7 @@ fn each_digest_is_that_of_its_own_frames_whatever_is_read_beside_them() {
             assert_eq!(*digest, world.expected(range, None).0, "seed {seed}: {range:?}");
         }
 
-        // A byte flips: its lane is damaged there, and no other.
+        // A corrupted byte damages its own lane and no other.
         let lane = ranges[world.rng.random_range(0..ranges.len() - 1)].lane;
         let frames = &world.stored[&lane];
         let (_, place) = frames[seed as usize % frames.len()];
@@ -256,12 +256,12 @@ fn what_nobody_waits_for_is_read_no_further() {
     let (go_on, gone) = mpsc::channel::<()>();
     let told = move |so_far: Digested| {
         reached.send(so_far).unwrap();
-        // Until the other end is gone.
+        // Block until the sender is dropped.
         let _ = gone.recv();
     };
     let mut digests = Box::pin(reader.digests(ranges, DigestPriority::Background, told));
     runtime.block_on(async {
-        // Once it was asked for, it is read without being polled.
+        // After the first poll, the digest runs without being polled again.
         assert!(futures::poll!(&mut digests).is_pending());
     });
     let first = news.recv().unwrap();

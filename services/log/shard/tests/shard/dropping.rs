@@ -1,4 +1,5 @@
-//! Events that are not kept give their room back, a copy goes on behind them, and both come back so, also without their index.
+//! Tests that expired events free their disk space, that mirrors continue after them, and that both survive a restart,
+//! even without the index.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,7 +23,7 @@ fn lane() -> Lane {
     Lane { stream: STREAM, partition: partition_in(0), origin: HOME }
 }
 
-/// Keeps the newest bytes of each lane.
+/// Returns a retention that keeps the newest `bytes` of each lane.
 fn newest(bytes: u64) -> KeepingOf {
     Arc::new(move |_| Some(Keeping { bytes: Some(bytes), ..Keeping::default() }))
 }
@@ -42,7 +43,7 @@ async fn drop_until(process: &Process, keeping: KeepingOf, is_done: impl Fn(&Pro
     panic!("{} bytes are left; dead: {dead:?}", process.host.stored_bytes());
 }
 
-/// Where the lane begins and ends, and all of its frames.
+/// Returns the lane's start offset, end offset and frames.
 fn kept(process: &Process) -> (Offset, Offset, Vec<Frame>) {
     let reader = process.host.reader();
     let state = reader.lane(lane()).expect("an index").expect("a lane");
@@ -54,20 +55,21 @@ fn kept(process: &Process) -> (Offset, Offset, Vec<Frame>) {
     (state.start, state.end, frames)
 }
 
-/// Whether it holds all of these. It may hold more: what is dead in a file that is not settled yet is copied, too.
+/// Returns whether the process has all the given frames. It may have more, because dead frames in an uncompacted file
+/// are mirrored too.
 fn holds(process: &Process, (start, end, frames): &(Offset, Offset, Vec<Frame>)) -> bool {
     let held = kept(process);
     held.0 <= *start && held.1 == *end && held.2.ends_with(frames)
 }
 
-/// Whether nothing is left of what is before the lane's beginning: a copy would take it over.
+/// Returns whether all frames before the lane's start are dropped, so that a mirror cannot receive them.
 fn is_all_dropped(process: &Process) -> bool {
     let dropped = process.index.dropped(home(0), Seq(1)).expect("an index");
     let first = kept(process).2.first().map(|frame| frame.header.seq);
     dropped.map(|(_, last, _)| last.next()) == first
 }
 
-/// Hands all that a copy lacks from one process to another, as a link does.
+/// Sends all missing frames from one process to its mirror, as a link does.
 async fn mirror(from: &Process, to: &Process) {
     let shard = home(0);
     let copy = to.host.ensure(shard).expect("a copy");
@@ -83,7 +85,7 @@ async fn mirror(from: &Process, to: &Process) {
         let last = frames.last().expect("a frame").header.last_seq();
         assert!(copy.copy(progress.leads.expect("it leads"), frames).await);
         let applied = watch.wait_for(|progress| progress.applied >= last);
-        tokio::time::timeout(Duration::from_secs(20), applied).await.expect("it goes on").expect("a task");
+        tokio::time::timeout(Duration::from_secs(20), applied).await.expect("the mirror should apply the frames").expect("a task");
     }
 }
 
@@ -94,9 +96,9 @@ fn what_is_not_kept_gives_its_room_back_and_copies_go_on_behind_it() {
     elsewhere.home = Origin::first(RegionId(2));
     let runtime_of_both = runtime();
     let (process, copy, before) = runtime_of_both.block_on(async {
-        let process = machine.start().expect("a disk that works");
+        let process = machine.start().expect("the disk should work");
         assert!(process.settled().await);
-        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("a shard at home");
+        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         for number in 0..BATCHES {
             shard.publish(publish(partition_in(0), number * 2, 2, 1_000)).await.expect("an ack");
         }
@@ -114,10 +116,10 @@ fn what_is_not_kept_gives_its_room_back_and_copies_go_on_behind_it() {
         let cached = process.host.reader().cached_lane(home(0), lane(), Offset::ZERO, 1 << 20);
         assert!(cached.is_none(), "what went is served from memory");
 
-        let copy = elsewhere.start().expect("a disk that works");
+        let copy = elsewhere.start().expect("the disk should work");
         mirror(&process, &copy).await;
         assert!(holds(&copy, &before), "the copy holds the same");
-        // It goes on as ever, and a retry of what is long gone is known to be one.
+        // Publishing and mirroring continue normally.
         for number in BATCHES..BATCHES + 5 {
             shard.publish(publish(partition_in(0), number * 2, 2, 1_000)).await.expect("an ack");
         }
@@ -139,14 +141,14 @@ fn what_is_not_kept_gives_its_room_back_and_copies_go_on_behind_it() {
             }
             let runtime = runtime();
             let process = runtime.block_on(async {
-                let process = machine.start().expect("a disk that works");
+                let process = machine.start().expect("the disk should work");
                 assert!(process.settled().await);
                 let mut watch = process.host.get(home(0)).expect("open").watch();
                 let all = watch
                     .wait_for(|progress| progress.leads.is_some() && progress.applied == progress.appended);
                 tokio::time::timeout(Duration::from_secs(20), all)
                     .await
-                    .expect("it is applied")
+                    .expect("all frames should be applied")
                     .expect("a task");
                 assert!(holds(&process, &before), "without its index: {is_index_lost}");
                 process
@@ -157,12 +159,13 @@ fn what_is_not_kept_gives_its_room_back_and_copies_go_on_behind_it() {
     }
 }
 
-/// On the node that took it, on one that makes its index anew, and where a copy that came for it too late has to go on for its region.
+/// Covers the node that stored the batch, after it rebuilds its index, and a mirror that received only the checkpoint
+/// and then takes over the region.
 #[test]
 fn a_retry_is_known_when_its_events_are_gone() {
     const SENT: i32 = 80;
     async fn retry(process: &Process) -> Ack {
-        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("a shard at home");
+        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         shard.publish(publish(partition_in(0), (SENT - 1) * 2, 2, 1_000)).await.expect("an ack")
     }
     let mut machine = Machine::new(5);
@@ -170,9 +173,9 @@ fn a_retry_is_known_when_its_events_are_gone() {
     elsewhere.home = Origin::first(RegionId(2));
     let runtime_of_both = runtime();
     let (process, copy, first) = runtime_of_both.block_on(async {
-        let process = machine.start().expect("a disk that works");
+        let process = machine.start().expect("the disk should work");
         assert!(process.settled().await);
-        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("a shard at home");
+        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         for number in 0..SENT - 1 {
             shard.publish(publish(partition_in(0), number * 2, 2, 1_000)).await.expect("an ack");
         }
@@ -181,7 +184,7 @@ fn a_retry_is_known_when_its_events_are_gone() {
         let is_gone =
             |process: &Process| process.index.dropped(home(0), first.seq).expect("an index").is_some();
         drop_until(&process, newest(0), is_gone).await;
-        let copy = elsewhere.start().expect("a disk that works");
+        let copy = elsewhere.start().expect("the disk should work");
         mirror(&process, &copy).await;
         process.host.flush_index().await;
         copy.host.flush_index().await;
@@ -195,7 +198,7 @@ fn a_retry_is_known_when_its_events_are_gone() {
     for machine in [&mut machine, &mut elsewhere] {
         let runtime = runtime();
         let process = runtime.block_on(async {
-            let process = machine.start().expect("a disk that works");
+            let process = machine.start().expect("the disk should work");
             assert!(process.settled().await);
             assert_eq!(retry(&process).await, Ack { duplicate: true, ..first });
             process
@@ -210,9 +213,9 @@ fn a_retention_that_becomes_shorter_holds_at_once_also_for_events_from_2090() {
     let mut machine = Machine::new(4);
     let runtime = runtime();
     let process = runtime.block_on(async {
-        let process = machine.start().expect("a disk that works");
+        let process = machine.start().expect("the disk should work");
         assert!(process.settled().await);
-        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("a shard at home");
+        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         let mut batch = BatchBuilder::new(Codec::None);
         let event = Event { timestamp: Timestamp(3_786_912_000_000), ..Event::default() };
         [&event, &event].into_iter().for_each(|event| batch.push(event).expect("a small event"));
@@ -238,9 +241,9 @@ fn of_a_deleted_stream_nothing_is_left() {
     let mut machine = Machine::new(3);
     let runtime = runtime();
     let process = runtime.block_on(async {
-        let process = machine.start().expect("a disk that works");
+        let process = machine.start().expect("the disk should work");
         assert!(process.settled().await);
-        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("a shard at home");
+        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         for number in 0..20 {
             shard.publish(publish(partition_in(0), number * 2, 2, 1_000)).await.expect("an ack");
         }

@@ -1,4 +1,4 @@
-//! What is past its retention stays until other regions have read it; what somebody trims does not.
+//! Tests that expired events are held until other regions have mirrored them, and that trimmed events are not.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,7 @@ const SOON: DroppingConfig = DroppingConfig {
     grace: Duration::from_millis(10),
 };
 
-/// Drops until the lane begins there, and for some passes after that.
+/// Runs the cleaner until the lane starts at `expected_start`, and for ten more passes.
 async fn drop_until(process: &Process, keeping: Keeping, begins: Offset) {
     let (lane, host) =
         (Lane { stream: STREAM, partition: partition_in(0), origin: HOME }, process.host.clone());
@@ -43,14 +43,14 @@ fn retention_waits_for_other_regions_and_trimming_does_not() {
     let mut machine = Machine::new(5);
     let runtime = runtime();
     let process = runtime.block_on(async {
-        let process = machine.start().expect("a disk that works");
+        let process = machine.start().expect("the disk should work");
         assert!(process.settled().await);
-        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("a shard at home");
+        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         for number in 0..100 {
             let ack = shard.publish(publish(partition_in(0), number * 2, 2, 100)).await.expect("an ack");
             assert_eq!(ack.seq, Seq(2 + number as u64), "behind the frame that began the leadership");
         }
-        // The first ten batches.
+        // Other regions have mirrored the first ten batches.
         let read = Arc::new(AtomicU64::new(11));
         let by_all = read.clone();
         let reader = process.host.reader();

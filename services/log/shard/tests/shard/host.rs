@@ -1,6 +1,8 @@
-//! The shards of a node over the real volume code on a simulated disk: what is acknowledged stands, where it stood.
+//! Tests a node's shards with the real volume code on a simulated disk: acknowledged batches survive crashes at their
+//! original offsets.
 //!
-//! Faults 1, 7, 17, 31 and 37 over the whole of publish, apply and replay; 4 and 6 as far as one node can see them.
+//! Covers faults 1, 7, 17, 31 and 37 across publish, apply and replay, and faults 4 and 6 as far as one node can
+//! observe them.
 
 use crate::node::{
     COPY, HOME, Machine, Process, SHARDS, STREAM, home, mirrored, partition_in, publish, runtime,
@@ -21,7 +23,7 @@ const SEEDS: u64 = 150;
 const LIVES: usize = 4;
 const MIRRORED: u64 = 200;
 
-/// `MERIDIAN_SEEDS` multiplies; `MERIDIAN_SEED=n` runs the one that failed.
+/// Returns the seeds to run. `MERIDIAN_SEEDS` multiplies their number, and `MERIDIAN_SEED=n` runs only seed n.
 fn seeds(base: u64) -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().expect("a number"));
     match number("MERIDIAN_SEED") {
@@ -30,26 +32,26 @@ fn seeds(base: u64) -> std::ops::Range<u64> {
     }
 }
 
-/// A batch that was sent, and what was answered.
+/// A batch that was sent, and its acknowledgement if one arrived.
 struct Sent {
     publish: Publish,
     ack: Option<Ack>,
 }
 
-/// What the clients of a node know.
+/// A simulated node, and the state that its clients have observed.
 struct World {
     seed: u64,
     rng: Rng,
     machine: Machine,
-    /// By partition: in the order sent.
+    /// The batches of each partition, in send order.
     sent: Vec<(Partition, Vec<Sent>)>,
     copied: Vec<Frame>,
-    /// How much of the copy was shown as durable.
+    /// The last mirrored frame that was reported as durable.
     durable: Seq,
     met: Met,
 }
 
-/// What the seeds have met, so that the test knows that it tested.
+/// Counts the situations that the seeds exercised, to check the test's coverage.
 #[derive(Debug, Default)]
 struct Met {
     acknowledged: u64,
@@ -96,7 +98,8 @@ impl World {
         }
     }
 
-    /// One process, to its end: a crash at any operation of its disk, then power loss or only its own death.
+    /// Runs one process until it ends. With `inject_faults`, the disk crashes at a random operation. Then either the
+    /// power fails or only the process dies.
     fn live(&mut self, faults: bool) {
         if faults {
             let after = self.rng.random_range(1..60);
@@ -134,9 +137,9 @@ impl World {
         }
     }
 
-    /// What happens in a process. `None`: its disk failed.
+    /// Runs a random workload in a process. Returns `None` if the disk failed.
     async fn work(&mut self, process: &Process) -> Option<()> {
-        // A disk that failed while the shards were opened has put them in doubt: they could not be read.
+        // If the disk failed while the shards were opening, they could not be read and are in doubt.
         if !process.settled().await || self.machine.disk.crashed() {
             return None;
         }
@@ -161,7 +164,7 @@ impl World {
             let sequence: u32 = sent.iter().map(|sent| sent.publish.events).sum();
             let (events, bytes) = (self.rng.random_range(1..5), self.rng.random_range(0..900));
             let publish = publish(*partition, sequence as i32, events, bytes);
-            let shard = process.host.home_shard(STREAM, *partition).expect("a shard at home");
+            let shard = process.host.home_shard(STREAM, *partition).expect("the local shard should be open");
             let answer = shard.begin_publish(publish.clone()).await.expect("a task");
             sent.push(Sent { publish, ack: None });
             under_way.push((to, sent.len() - 1, answer));
@@ -176,10 +179,10 @@ impl World {
         Some(())
     }
 
-    /// Sends again what got no answer, in its order, and some of what did.
+    /// Resends the unacknowledged batches in order, and some acknowledged ones.
     async fn retry(&mut self, process: &Process) -> Option<()> {
         for to in 0..self.sent.len() {
-            let shard = process.host.home_shard(STREAM, self.sent[to].0).expect("a shard at home");
+            let shard = process.host.home_shard(STREAM, self.sent[to].0).expect("the local shard should be open");
             let first_in_doubt = self.sent[to].1.iter().position(|sent| sent.ack.is_none());
             let first_in_doubt = first_in_doubt.unwrap_or(self.sent[to].1.len());
             // A producer's last five batches are remembered.
@@ -214,7 +217,7 @@ impl World {
         Some(())
     }
 
-    /// Hands the copy some frames, now and then some that it has, and waits for most of them.
+    /// Sends frames to the mirror, sometimes including duplicates, and usually waits until they are applied.
     async fn copy(&mut self, process: &Process) -> Option<()> {
         let copy = process.host.ensure(COPY).expect("a copy");
         let mut watch = copy.watch();
@@ -225,7 +228,7 @@ impl World {
         if from >= to {
             return Some(());
         }
-        let epoch = copy.progress().leads.expect("it was ready");
+        let epoch = copy.progress().leads.expect("a ready shard should have a leader epoch");
         assert!(copy.copy(epoch, self.copied[from..to].to_vec()).await, "a task");
         if self.rng.random_bool(0.7) {
             let wait = watch.wait_for(|progress| progress.applied.0 as usize >= to);
@@ -235,8 +238,8 @@ impl World {
         Some(())
     }
 
-    /// Everything that was acknowledged, and nothing else, at its offsets; each log whole.
-    /// `None`: the disk failed meanwhile.
+    /// Checks that the lanes contain exactly the acknowledged batches at their offsets, and that each log is intact.
+    /// Returns `None` if the disk failed meanwhile.
     fn check(&self, process: &Process) -> Option<()> {
         let seed = self.seed;
         let reader = process.host.reader();
@@ -247,7 +250,7 @@ impl World {
             let mut next = Offset::ZERO;
             for (frame, sent) in stored.iter().zip(sent) {
                 let header = &frame.header;
-                let ack = sent.ack.expect("all are answered");
+                let ack = sent.ack.expect("every batch should be acknowledged");
                 let place = (header.base_offset, header.seq, header.hlc);
                 assert_eq!(place, (ack.base_offset, ack.seq, ack.hlc), "seed {seed}: {lane}");
                 assert_eq!((header.base_offset, header.events), (next, sent.publish.events), "seed {seed}");
@@ -299,7 +302,7 @@ impl World {
         Some(())
     }
 
-    /// A disk that has crashed reads nothing more. Nothing else may stop a reader.
+    /// Unwraps a read result. Returns `None` if the disk has crashed, and panics on any other error.
     fn read<T>(&self, read: Result<T, ReadError>) -> Option<T> {
         match read {
             Ok(read) => Some(read),
@@ -329,7 +332,7 @@ fn log_of(reader: &Reader, shard: ShardId) -> Result<Vec<Frame>, ReadError> {
     }
 }
 
-/// That of a whole lane, off the disk.
+/// Computes the digest of a whole lane from the disk.
 fn digest_of_lane(reader: &Reader, lane: Lane) -> Result<LaneDigest, ReadError> {
     let range = LaneRange { lane, start: Offset::ZERO, end: Offset(u64::MAX), of_batches: false };
     let mut pass = DigestPass::new(reader.clone(), &[range]);
@@ -347,7 +350,7 @@ fn digest_of(frames: &[Frame]) -> [u8; 32] {
 
 // ---- damage
 
-/// Two shards with a dozen batches each, published in turns, one round each; and where they lie.
+/// Two shards with twelve batches each, published alternately in one round each, and the locations of those batches.
 struct Damaged {
     machine: Machine,
     acks: [Vec<Ack>; 2],
@@ -367,7 +370,7 @@ impl Damaged {
         };
         let runtime = runtime();
         let process = runtime.block_on(async {
-            let process = damaged.machine.start().expect("a disk that works");
+            let process = damaged.machine.start().expect("the disk should work");
             assert!(process.settled().await);
             for _ in 0..Self::BATCHES {
                 for no in 0..2 {
@@ -383,8 +386,8 @@ impl Damaged {
             process
         });
         drop(runtime);
-        // The empty round after the last one proves that it was synced: without it damage there would pass for a torn
-        // write.
+        // A clean shutdown writes an empty round, which proves that the last round was synced. Without it, damage
+        // there would look like a torn write.
         damaged.end_in_order(process);
         damaged
     }
@@ -396,17 +399,17 @@ impl Damaged {
 
     async fn publish(&mut self, process: &Process, no: usize) -> Result<Ack, PublishError> {
         let partition = partition_in(no as u16);
-        let shard = process.host.home_shard(STREAM, partition).expect("a shard at home");
+        let shard = process.host.home_shard(STREAM, partition).expect("the local shard should be open");
         let ack = shard.publish(publish(partition, self.next_sequence[no], 2, 50)).await?;
         self.next_sequence[no] += 2;
         Ok(ack)
     }
 
-    /// Starts anew, and hands the process to `check`.
+    /// Restarts the node and passes the new process to `check`.
     fn reopen(mut self, check: impl AsyncFnOnce(&mut Self, &Process)) {
         let runtime = runtime();
         let process = runtime.block_on(async {
-            let process = self.machine.start().expect("a disk that works");
+            let process = self.machine.start().expect("the disk should work");
             assert!(process.settled().await);
             check(&mut self, &process).await;
             process
@@ -450,7 +453,7 @@ fn a_flipped_bit_is_never_served_and_stops_its_shard_only_above_the_applied_mark
             assert_eq!(shard.quarantined(), (u64::from(flushed), 0), "seed {seed}");
             let answer = damaged.publish(process, hit).await;
             if flushed {
-                // What is damaged was applied: the log's end is known, and goes on.
+                // The damaged frame was already applied, so the log end is known and appends continue.
                 let before = damaged.acks[hit].last().expect("some").base_offset;
                 assert_eq!(answer.expect("an acknowledgement").base_offset, before.plus(2), "seed {seed}");
             } else {
@@ -468,7 +471,7 @@ fn a_flipped_bit_is_never_served_and_stops_its_shard_only_above_the_applied_mark
 
             let bad = damaged.acks[hit][at].base_offset;
             let chain =
-                reader.chain_at(home(hit as u16), damaged.acks[hit][at].seq).expect("its header is whole");
+                reader.chain_at(home(hit as u16), damaged.acks[hit][at].seq).expect("the frame header should be intact");
             assert_eq!(chain.is_some(), flushed, "seed {seed}: what follows it can be mirrored");
             let digest = digest_of_lane(&reader, lane(hit)).expect("an index");
             let served = reader.lane_frames(lane(hit), bad, 1 << 20);
@@ -485,7 +488,7 @@ fn a_flipped_bit_is_never_served_and_stops_its_shard_only_above_the_applied_mark
                 let after = reader.lane_frames(lane(hit), bad.plus(2), 1).expect("the next").frames;
                 assert_eq!(after[0].header.base_offset, bad.plus(2), "seed {seed}: and what is after it");
             } else {
-                // Nothing was in the index: of what is above its mark that may be applied which the volume says was, and is sound.
+                // The index was empty, so only intact frames up to the volume's applied mark may be applied.
                 assert!(digest.events <= bad.0 && digest.damaged.is_none(), "seed {seed}: {}", digest.events);
                 assert!(served.expect("an index").frames.is_empty(), "seed {seed}");
             }
@@ -498,13 +501,13 @@ fn an_index_is_flushed_sooner_than_in_time_where_files_fill_up() {
     let mut machine = Machine::new(1);
     let runtime = runtime();
     let (process, written) = runtime.block_on(async {
-        let process = machine.start().expect("a disk that works");
+        let process = machine.start().expect("the disk should work");
         assert!(process.settled().await);
         let host = process.host.clone();
-        // Once an hour, says its configuration.
+        // The configured flush interval is one hour.
         let flushing = tokio::spawn(async move { host.keep_flushing().await });
         let (partition, mut written) = (partition_in(0), 0);
-        let shard = process.host.home_shard(STREAM, partition).expect("a shard at home");
+        let shard = process.host.home_shard(STREAM, partition).expect("the local shard should be open");
         let is_kept = |process: &Process| ReplayPoint::of(&process.index).expect("an index").is_some();
         while !is_kept(&process) {
             shard.publish(publish(partition, written, 1, 8 << 10)).await.expect("an acknowledgement");
@@ -528,7 +531,7 @@ fn an_index_is_flushed_sooner_than_in_time_where_files_fill_up() {
 fn a_round_that_is_gone_without_a_trace_begins_no_second_history() {
     for (seed, flushed) in [(1, false), (2, true), (3, false), (4, true)] {
         let damaged = Damaged::new(seed, flushed);
-        // The last round of shard 0, and with it the last frame that it acknowledged. Of shard 1 there is one after it.
+        // Zero the last round of shard 0, which has its last acknowledged frame. A round of shard 1 follows it.
         let place = *damaged.places[0].last().expect("some");
         let round = place.at - place.at % BLOCK as u64;
         damaged.machine.disk.zero(&file_name(place.file), round, BLOCK as u64);
@@ -557,10 +560,10 @@ fn what_was_only_feared_to_be_damaged_leaves_the_quarantine_and_what_is_stays() 
         damaged.reopen(async |damaged, process| {
             let reader = process.host.reader();
             let last = damaged.acks[0].last().expect("some").seq;
-            // As recovery does where a truncation may be hidden.
+            // Quarantine the whole log, as recovery does if damage may hide a truncation.
             reader.quarantine().add(shard, Seq(1)..=last);
             for seq in (1..=last.0).map(Seq) {
-                let range = reader.damaged_range(shard, seq).expect("an index").expect("it is applied");
+                let range = reader.damaged_range(shard, seq).expect("an index").expect("the frame should be applied");
                 assert_eq!(reader.reread(&range), seq != hit, "seed {seed}: frame {seq}");
             }
             assert_eq!(reader.quarantine().first_of_each(), [(shard, hit)], "seed {seed}");
@@ -576,7 +579,7 @@ fn an_old_round_that_is_gone_costs_its_frames_alone() {
         let lost = *damaged.places[0].last().expect("some");
         let rt = runtime();
         let process = rt.block_on(async {
-            let process = damaged.machine.start().expect("a disk that works");
+            let process = damaged.machine.start().expect("the disk should work");
             assert!(process.settled().await);
             for no in 0..2 {
                 let ack = damaged.publish(&process, no).await.expect("an acknowledgement");
@@ -587,7 +590,8 @@ fn an_old_round_that_is_gone_costs_its_frames_alone() {
         });
         drop(rt);
         damaged.end_in_order(process);
-        // In an earlier epoch than what follows it: a truncation could have stood there, but all of it was applied.
+        // The lost round is from an earlier epoch than the next one, so it could have contained a truncation. But all
+        // frames were applied.
         damaged.machine.disk.zero(&file_name(lost.file), lost.at - lost.at % BLOCK as u64, BLOCK as u64);
 
         damaged.reopen(async |damaged, process| {
@@ -611,7 +615,7 @@ fn a_shard_that_may_be_hidden_whole_begins_no_second_history() {
     };
     let rt = runtime();
     let process = rt.block_on(async {
-        let process = damaged.machine.start().expect("a disk that works");
+        let process = damaged.machine.start().expect("the disk should work");
         assert!(process.settled().await);
         damaged.publish(&process, 0).await.expect("an acknowledgement");
         loop {
@@ -623,7 +627,7 @@ fn a_shard_that_may_be_hidden_whole_begins_no_second_history() {
     });
     drop(rt);
     damaged.end_in_order(process);
-    // All that shard 0 has lies in the first file; the second proves that there was something in it.
+    // All data of shard 0 is in the first file. The second file proves that the first was not empty.
     damaged.machine.disk.zero(&file_name(1), BLOCK as u64, u64::from(u32::MAX));
 
     damaged.reopen(async |damaged, process| {
@@ -640,7 +644,7 @@ fn a_host_that_is_closed_opens_no_shard() {
     let mut machine = Machine::new(3);
     let rt = runtime();
     let process = rt.block_on(async {
-        let process = machine.start().expect("a disk that works");
+        let process = machine.start().expect("the disk should work");
         process.host.close().await;
         assert!(matches!(process.host.ensure(COPY), Err(OpenError::Closed)));
         process
@@ -656,12 +660,12 @@ fn a_copy_whose_end_is_lost_asks_again_and_goes_on() {
         let frames = mirrored(20);
         let rt = runtime();
         let (process, place) = rt.block_on(async {
-            let process = machine.start().expect("a disk that works");
+            let process = machine.start().expect("the disk should work");
             assert!(process.settled().await);
             let copy = process.host.ensure(COPY).expect("a copy");
             copy.watch().wait_for(|progress| progress.ready).await.expect("a task");
             for part in [&frames[..6], &frames[6..7], &frames[7..9]] {
-                assert!(copy.copy(copy.progress().leads.expect("it is ready"), part.to_vec()).await);
+                assert!(copy.copy(copy.progress().leads.expect("a ready shard should have a leader epoch"), part.to_vec()).await);
                 let to = part.last().expect("some").header.seq;
                 copy.watch().wait_for(|progress| progress.applied >= to).await.expect("a task");
             }
@@ -680,14 +684,14 @@ fn a_copy_whose_end_is_lost_asks_again_and_goes_on() {
 
         let rt = runtime();
         let process = rt.block_on(async {
-            let process = machine.start().expect("a disk that works");
+            let process = machine.start().expect("the disk should work");
             assert!(process.recovered.hidden == hides && !process.recovered.damage.is_empty());
             let copy = process.host.get(COPY).expect("a copy");
             copy.watch().wait_for(|progress| progress.ready).await.expect("a task");
-            // Only then does it have to ask for what follows: two leaderships of a copy must not be taken for one.
+            // The mirror must refetch from frame 7 in a new epoch, so that its two epochs cannot be mistaken for one.
             assert!(copy.progress().appended == Seq(6), "{:?}", copy.progress());
             assert!(!copy.progress().damaged && copy.progress().leads > Some(meridian_types::LeaderEpoch(1)));
-            assert!(copy.copy(copy.progress().leads.expect("it is ready"), frames[6..].to_vec()).await);
+            assert!(copy.copy(copy.progress().leads.expect("a ready shard should have a leader epoch"), frames[6..].to_vec()).await);
             copy.watch().wait_for(|progress| progress.applied == Seq(20)).await.expect("a task");
             assert!(log_of(&process.host.reader(), COPY).expect("frames") == frames);
             process
@@ -698,7 +702,7 @@ fn a_copy_whose_end_is_lost_asks_again_and_goes_on() {
 
         let rt = runtime();
         let process = rt.block_on(async {
-            let process = machine.start().expect("a disk that works");
+            let process = machine.start().expect("the disk should work");
             let found = &process.recovered.shards[&COPY];
             assert!(
                 found.doubt.is_none() && found.unsure_from.is_none() && found.missing.is_empty(),

@@ -1,5 +1,7 @@
-//! What a node does with what its region wrote under an incarnation that is over (fault 22): it keeps what is applied,
-//! gives up the rest before anyone sees it, takes back what other regions have, and stores no retry a second time.
+//! Tests how a node handles the shards of its region's past incarnation (fault 22).
+//!
+//! It keeps the applied frames, discards the rest before they are visible, refetches frames that other regions have,
+//! and does not store a retry twice.
 
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ const NEXT: Origin = Origin { incarnation: Incarnation(2), ..HOME };
 
 /// Publishes batches `from..to`, each of two events, to shard 0.
 async fn fill(process: &Process, from: i32, to: i32) {
-    let shard = process.host.home_shard(STREAM, partition_in(0)).expect("a shard at home");
+    let shard = process.host.home_shard(STREAM, partition_in(0)).expect("the local shard should be open");
     for number in from..to {
         shard.publish(publish(partition_in(0), number * 2, 2, 10)).await.expect("an ack");
     }
@@ -26,12 +28,12 @@ fn log_of(process: &Process, shard: ShardId) -> Vec<Frame> {
     log
 }
 
-/// A node of incarnation 1 with three batches that the index has flushed and three that it has not; the volume tells of two of
-/// those that they were applied, and then its process is killed. Answers with its whole log, as another region may have it.
+/// Runs a node of incarnation 1 and kills it. Three batches are flushed in the index and three are not, and the volume
+/// records two of the latter as applied. Returns the full log, as another region may have it.
 fn before(machine: &mut Machine) -> Vec<Frame> {
     let runtime = runtime();
     let (process, whole) = runtime.block_on(async {
-        let process = machine.start().expect("a disk that works");
+        let process = machine.start().expect("the disk should work");
         assert!(process.settled().await);
         fill(&process, 0, 3).await;
         process.host.flush_index().await;
@@ -54,15 +56,15 @@ fn what_is_above_the_applied_mark_is_given_up_and_comes_back_from_where_it_reach
     for life in 0..3 {
         let runtime = runtime();
         let process = runtime.block_on(async {
-            let process = machine.start().expect("a disk that works");
-            let past = process.host.get(home(0)).expect("a copy of what was");
+            let process = machine.start().expect("the disk should work");
+            let past = process.host.get(home(0)).expect("the past incarnation's shard should be open");
             let mut watch = past.watch();
             watch.wait_for(|progress| progress.leads.is_some()).await.expect("a task");
             let progress = past.progress();
             assert_eq!((progress.appended, progress.applied), (Seq(6), Seq(6)), "life {life}");
             assert!(log_of(&process, home(0)) == whole[..6], "life {life}: the same bytes");
             if life == 2 {
-                // From a region that had one frame more.
+                // Refetch from a region that has one more frame.
                 assert!(past.copy(progress.leads.expect("it leads"), whole[5..7].to_vec()).await);
                 watch.wait_for(|progress| progress.applied == Seq(7)).await.expect("a task");
                 assert!(log_of(&process, home(0)) == whole);
@@ -76,13 +78,13 @@ fn what_is_above_the_applied_mark_is_given_up_and_comes_back_from_where_it_reach
     }
     let runtime = runtime();
     runtime.block_on(async {
-        let process = machine.start().expect("a disk that works");
+        let process = machine.start().expect("the disk should work");
         assert!(log_of(&process, home(0)) == whole, "what came back stays");
         assert!(process.recovered.damage.is_empty(), "{:?}", process.recovered.damage);
     });
 }
 
-/// Without another frame, too, the volume is told what is applied.
+/// The applied mark reaches the volume even if no further frame is written.
 #[test]
 fn what_was_applied_last_is_written_down_soon() {
     let mut machine = Machine::new(24);
@@ -90,10 +92,10 @@ fn what_was_applied_last_is_written_down_soon() {
     machine.idle = Duration::from_secs(3600);
     let runtime = runtime();
     let process = runtime.block_on(async {
-        let process = machine.start().expect("a disk that works");
+        let process = machine.start().expect("the disk should work");
         assert!(process.settled().await);
         fill(&process, 0, 1).await;
-        let mut watch = process.host.get(home(0)).expect("a shard at home").watch();
+        let mut watch = process.host.get(home(0)).expect("the local shard should be open").watch();
         watch.wait_for(|progress| progress.marked == Seq(2)).await.expect("a task");
         process
     });
@@ -103,10 +105,10 @@ fn what_was_applied_last_is_written_down_soon() {
     machine.home = NEXT;
     let runtime = self::runtime();
     runtime.block_on(async {
-        let process = machine.start().expect("a disk that works");
-        let mut watch = process.host.get(home(0)).expect("a copy of what was").watch();
+        let process = machine.start().expect("the disk should work");
+        let mut watch = process.host.get(home(0)).expect("the past incarnation's shard should be open").watch();
         let applied = watch.wait_for(|progress| progress.applied == Seq(2)).await;
-        applied.expect("a task: an epoch's start and a batch");
+        applied.expect("the epoch start and one batch should be applied");
     });
 }
 
@@ -117,14 +119,15 @@ fn a_retry_is_answered_from_the_incarnation_that_has_it_and_the_rest_goes_on() {
     machine.home = NEXT;
     let runtime = runtime();
     runtime.block_on(async {
-        let process = machine.start().expect("a disk that works");
+        let process = machine.start().expect("the disk should work");
         assert!(process.settled().await);
-        let past = process.host.get(home(0)).expect("a copy of what was");
+        let past = process.host.get(home(0)).expect("the past incarnation's shard should be open");
         past.watch().wait_for(|progress| progress.applied == Seq(6)).await.expect("a task");
 
-        let now = process.host.home_shard(STREAM, partition_in(0)).expect("a shard at home");
+        let now = process.host.home_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         assert_eq!(now.id, ShardId { origin: NEXT, no: ShardNo(0) });
-        // The client had sent six batches and heard of none. Five came back, one was lost with the region.
+        // The client sent six batches and received no acknowledgement. Five survived, and one was lost with the
+        // region.
         for number in 0..6 {
             let ack = now.publish(publish(partition_in(0), number * 2, 2, 10)).await.expect("an ack");
             let is_past = number < 5;
@@ -132,7 +135,7 @@ fn a_retry_is_answered_from_the_incarnation_that_has_it_and_the_rest_goes_on() {
             let offset = if is_past { number as u64 * 2 } else { 0 };
             assert_eq!(ack.base_offset.0, offset, "batch {number}");
         }
-        // And each of them again.
+        // Retry the batches once more.
         for number in 1..6 {
             let again = now.publish(publish(partition_in(0), number * 2, 2, 10)).await.expect("an ack");
             assert!(again.duplicate, "batch {number}");

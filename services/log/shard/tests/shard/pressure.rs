@@ -1,5 +1,5 @@
-//! A full disk: publishing goes on once something was dropped, also where nothing at all is left; and where it was chosen, the oldest events make
-//! room for new ones.
+//! Tests a full disk: publishing resumes after events are deleted, even with no free space at all, and the drop-oldest
+//! policy frees space for new events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,9 +10,9 @@ use meridian_shard::{DroppingConfig, EarlyDrop, Keeping, KeepingOf, Publish, Whe
 use meridian_types::{Lane, Offset, Partition, Seq, StreamId};
 
 const FILE: u64 = 64 << 10;
-/// Six pieces of half a file, and two that are only left free.
+/// Six reserve pieces of half a file each, plus two pieces' worth that is only left free.
 const RESERVE: u64 = 4 * FILE;
-/// A stream that is kept for ever.
+/// A stream without a retention limit.
 const ARCHIVE: StreamId = StreamId(2);
 const SOON: DroppingConfig = DroppingConfig {
     every: Duration::from_millis(10),
@@ -25,15 +25,15 @@ fn lane(stream: StreamId, partition: Partition) -> Lane {
     Lane { stream, partition, origin: HOME }
 }
 
-/// Where a lane begins and ends.
+/// Returns a lane's start and end offsets.
 fn extent(process: &Process, lane: Lane) -> (Offset, Offset) {
     let state = process.host.reader().lane(lane).expect("an index").expect("a lane");
     (state.start, state.end)
 }
 
-/// The n-th batch of two events of a lane, once it is stored.
+/// Publishes a two-event batch to a lane, and waits until it is stored.
 async fn store(process: &Process, lane: Lane, number: i32) {
-    let shard = process.host.home_shard(lane.stream, lane.partition).expect("a shard at home");
+    let shard = process.host.home_shard(lane.stream, lane.partition).expect("the local shard should be open");
     let batch = Publish { stream: lane.stream, ..publish(lane.partition, number * 2, 2, 1_000) };
     tokio::time::timeout(LONG, shard.publish(batch)).await.expect("in time").expect("an ack");
 }
@@ -44,14 +44,14 @@ async fn until(what: &str, is_so: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(LONG, waited).await.unwrap_or_else(|_| panic!("not in time: {what}"));
+    tokio::time::timeout(LONG, waited).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"));
 }
 
-/// Publishes until the disk is full; how many batches that took.
+/// Publishes until the disk is full, and returns the number of batches.
 async fn fill(process: &Process, lane: Lane) -> i32 {
     let mut number = 0;
     while !process.host.is_full() {
-        // One that finds no room any more waits for it. It may be stored later, and is known then.
+        // A publish waits if there is no space. It may be stored later, and its retry is then a duplicate.
         tokio::select! {
             () = store(process, lane, number) => number += 1,
             () = until("it is full", || process.host.is_full()) => {}
@@ -60,7 +60,7 @@ async fn fill(process: &Process, lane: Lane) -> i32 {
     number
 }
 
-/// Keeps events of one stream for a year, and of all others for ever.
+/// Returns a retention of one year for `STREAM`, and no limit for other streams.
 fn a_year() -> KeepingOf {
     let year = Duration::from_secs(365 * 24 * 3600);
     Arc::new(move |stream| Some(Keeping { age: (stream == STREAM).then_some(year), ..Keeping::default() }))
@@ -69,7 +69,7 @@ fn a_year() -> KeepingOf {
 fn start(machine: &mut Machine, capacity: u64) -> Process {
     machine.reserve_bytes = RESERVE;
     machine.disk.set_capacity(capacity);
-    machine.start().expect("a disk that works")
+    machine.start().expect("the disk should work")
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn the_oldest_events_make_room_and_what_is_kept_for_ever_stays() {
         let lanes = [0, 1].map(|shard| lane(STREAM, partition_in(shard)));
         let archive = lane(ARCHIVE, partition_in(0));
         for number in 0..BATCHES {
-            // As the gateway does.
+            // Wait for space before publishing, as the gateway does.
             until("there is room", || !process.host.is_full()).await;
             for lane in lanes {
                 store(&process, lane, number).await;
@@ -151,7 +151,8 @@ fn what_another_region_has_not_read_stays_until_it_has() {
     machine.end(process);
 }
 
-/// Another program has taken all that was free. To let files go takes room, too: for what lives in them, and for the next file.
+/// Another application has used all free space. Releasing files needs space too, for their live frames and for the next
+/// file.
 #[test]
 fn a_disk_without_a_byte_left_has_room_again_once_something_was_trimmed() {
     let mut machine = Machine::new(23);
@@ -164,7 +165,7 @@ fn a_disk_without_a_byte_left_has_room_again_once_something_was_trimmed() {
             store(&process, lane, number).await;
         }
         machine.disk.set_capacity(machine.disk.used());
-        // Beyond what the gateway lets through: until the last file is full, too.
+        // Unlike the gateway, keep publishing until the last file is full too.
         let stored = AtomicU64::new(600);
         let publishing = async {
             loop {

@@ -1,4 +1,4 @@
-//! A replica whose node has left the replica set: nothing that it did not apply stays, and its log is whole.
+//! Tests that a replica removed from the replica set discards its unapplied frames and keeps an intact log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use crate::node::{Machine, STREAM, home, partition_in, publish, runtime};
 use meridian_shard::{Election, Placement, ReplicaSet, SoleReplica};
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, SetVersion, ShardId};
 
-/// Elects this node in a set of two, of which the other says nothing: what it appends is not committed.
+/// Elects this node in a set of two whose other member never responds, so that nothing commits.
 struct Deserted(SoleReplica);
 
 impl Placement for Deserted {
@@ -22,9 +22,9 @@ fn it_truncates_what_it_did_not_apply_and_keeps_the_rest_in_reach_of_a_start() {
     let mut machine = Machine::new(31);
     let one = runtime();
     let process = one.block_on(async {
-        let process = machine.start().expect("a disk that works");
+        let process = machine.start().expect("the disk should work");
         assert!(process.settled().await);
-        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("a shard at home");
+        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         for number in 0..2 {
             shard.publish(publish(partition_in(0), number, 1, 10)).await.expect("an ack");
         }
@@ -37,8 +37,8 @@ fn it_truncates_what_it_did_not_apply_and_keeps_the_rest_in_reach_of_a_start() {
     machine.placement = |alone| Arc::new(Deserted(alone));
     let two = runtime();
     let process = two.block_on(async {
-        let process = machine.start().expect("a disk that works");
-        let shard = process.host.get(home(0)).expect("a shard at home");
+        let process = machine.start().expect("the disk should work");
+        let shard = process.host.get(home(0)).expect("the local shard should be open");
         let mut watch = shard.watch();
         let begun = watch.wait_for(|shard| shard.leads.is_some() && shard.appended == Seq(4)).await;
         let promised = begun.expect("a task").promised;
@@ -52,7 +52,7 @@ fn it_truncates_what_it_did_not_apply_and_keeps_the_rest_in_reach_of_a_start() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), stored_again).await.expect("its end is stored again");
+        tokio::time::timeout(Duration::from_secs(20), stored_again).await.expect("the last frame should be rewritten");
         process
     });
     drop(two);
@@ -61,9 +61,9 @@ fn it_truncates_what_it_did_not_apply_and_keeps_the_rest_in_reach_of_a_start() {
     machine.placement = |alone| Arc::new(alone);
     let three = runtime();
     let process = three.block_on(async {
-        let process = machine.start().expect("a disk that works");
+        let process = machine.start().expect("the disk should work");
         assert!(process.settled().await && process.recovered.damage.is_empty());
-        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("a shard at home");
+        let shard = process.host.home_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         let again = shard.publish(publish(partition_in(0), 1, 1, 10)).await.expect("an ack");
         let next = shard.publish(publish(partition_in(0), 2, 1, 10)).await.expect("an ack");
         assert_eq!((again.duplicate, again.seq, next.duplicate), (true, Seq(3), false));

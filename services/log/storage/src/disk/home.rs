@@ -1,11 +1,11 @@
-//! The folder of a disk, for as long as a process has it: whether what is not found there is gone from it, or the folder itself is elsewhere.
+//! Keeps a disk's directory open, to distinguish a missing file from a directory that was moved or deleted.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// The folder is not where it was opened. That says nothing about what is in it.
+/// The directory is no longer at the path where it was opened. Its contents may still be intact.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{} was moved or deleted while this process was running: move it back, or stop the process and \
@@ -15,13 +15,13 @@ use std::path::{Path, PathBuf};
 pub struct FolderMoved(pub PathBuf);
 
 impl FolderMoved {
-    /// Whether an error of a disk is for this reason.
+    /// Returns whether an I/O error was caused by a moved directory.
     pub fn is_why(error: &io::Error) -> bool {
         error.get_ref().is_some_and(|inner| inner.is::<Self>())
     }
 }
 
-/// See the module.
+/// The path and open handle of a disk's directory.
 #[derive(Debug)]
 pub(super) struct Home {
     dir: PathBuf,
@@ -38,12 +38,12 @@ impl Home {
         &self.dir
     }
 
-    /// Makes names durable.
+    /// Syncs the directory, which makes changes to file names durable.
     pub fn sync(&self) -> io::Result<()> {
         self.handle.sync_all()
     }
 
-    /// The error of a call by a file's name, which says so where the folder is what is missing.
+    /// Wraps a `NotFound` error in [`DirectoryMovedError`] if the directory itself is missing.
     pub fn explain(&self, error: io::Error) -> io::Error {
         if error.kind() == io::ErrorKind::NotFound && !self.is_in_place() {
             return io::Error::new(io::ErrorKind::NotFound, FolderMoved(self.dir.clone()));

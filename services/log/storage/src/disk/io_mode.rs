@@ -1,46 +1,45 @@
-//! How rounds are written: with direct I/O, past the page cache, or with buffered I/O, through it.
+//! Chooses between direct and buffered I/O for each round, from measured write and sync times.
 //!
-//! In: how long rounds took, write and sync. Out: the mode for the next one. Which is quicker depends on the disk, on the file system and
-//! on what the file was before, by a factor of three in either direction; so both are tried, and the better one is taken. What is synced is
-//! as durable either way. Must never try the worse one so often that it costs more than a few parts in a hundred.
+//! Either mode can be up to three times faster, depending on the disk, the file system and the file's history, so both
+//! are sampled. Synced data is equally durable in both. Sampling the slower mode costs at most a few percent.
 
 use std::time::Duration;
 
-/// How a round is written.
+/// The way in which a round is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IoMode {
-    /// Past the page cache.
+    /// Bypasses the page cache.
     Direct,
-    /// Through it.
+    /// Writes through the page cache.
     Buffered,
 }
 
-/// More bytes than this are a large round: what a small one takes is mostly the sync.
+/// Largest round that counts as small. The time of a small round is dominated by the sync.
 const SMALL: usize = 64 * 1024;
-/// A round takes as long as if it had so many bytes more.
+/// The fixed cost of a sync, expressed as extra bytes in a round.
 const SYNC_AS_BYTES: f64 = 64.0 * 1024.0;
-/// So many rounds are remembered of each mode; before there are so many, both are tried in turns.
+/// Number of recent rounds sampled for each mode. The modes alternate until both have this many samples.
 const REMEMBERED: usize = 8;
-/// After so many rounds the other mode is tried again; after more, the worse it is.
+/// Minimum number of rounds between probes of the other mode. The interval grows with how much slower that mode is.
 const EVERY: f64 = 64.0;
-/// The other mode has to be better by this much.
+/// The selector switches if the other mode's cost is below this fraction of the current one's.
 const BETTER: f64 = 0.9;
-/// A mode is told once it has been the better one for so many rounds: where both are alike, that goes to and fro.
+/// A mode is reported only after it was preferred for this many rounds, because the choice flaps if both are similar.
 const STEADY: u32 = 512;
 
-/// What is known of both modes, for small rounds and for large ones.
+/// Selects the faster I/O mode, separately for small and large rounds.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IoModes {
     small: Compared,
     large: Compared,
 }
 
-/// The mode that has been the better one for a while, and was not told before.
+/// Reports that a new mode has been consistently faster.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Changed {
     pub is_large: bool,
     pub mode: IoMode,
-    /// In MB/s, for rounds of the length of the last one.
+    /// Throughput in MB/s, for rounds of the same size as the last one.
     pub rate: f64,
     pub other_rate: f64,
 }
@@ -50,9 +49,9 @@ struct Compared {
     better: IoMode,
     direct: Cost,
     buffered: Cost,
-    /// Rounds since the other mode was tried.
+    /// Number of rounds since the other mode was tried.
     since: u32,
-    /// Rounds since the better mode became another.
+    /// Number of rounds since the preferred mode changed.
     steady: u32,
     told: Option<IoMode>,
 }
@@ -70,7 +69,7 @@ impl Default for Compared {
     }
 }
 
-/// Seconds for each byte, of the last rounds.
+/// The cost of a mode's most recent rounds, in seconds per byte.
 #[derive(Clone, Debug, Default)]
 struct Cost {
     last: [f64; REMEMBERED],
@@ -78,12 +77,12 @@ struct Cost {
 }
 
 impl IoModes {
-    /// The mode for a round of so many bytes.
+    /// Returns the mode to use for a round of `bytes`.
     pub fn choose(&mut self, bytes: usize) -> IoMode {
         self.of(bytes).choose()
     }
 
-    /// A round was written in that mode and synced.
+    /// Records how long a round took to write and sync. Returns a change to report, if any.
     pub fn wrote(&mut self, mode: IoMode, bytes: usize, took: Duration) -> Option<Changed> {
         let as_bytes = bytes as f64 + SYNC_AS_BYTES;
         let compared = self.of(bytes);
@@ -102,7 +101,7 @@ impl IoModes {
 }
 
 impl IoMode {
-    /// In words.
+    /// Returns a description for log messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::Direct => "past the page cache",
@@ -134,7 +133,7 @@ impl Compared {
         self.better.other()
     }
 
-    /// Finds out which mode is better. Whether there is something to tell.
+    /// Updates the preferred mode. Returns whether there is a change to report.
     fn judge(&mut self) -> bool {
         let (best, other) = (self.cost(self.better), self.cost(self.better.other()));
         if !best.is_known() || !other.is_known() {
@@ -174,7 +173,7 @@ impl Cost {
         self.count >= REMEMBERED
     }
 
-    /// Without the worst one: whatever else the disk had to do then, that is not the mode's.
+    /// Returns the mean without the slowest sample, which is probably due to unrelated disk activity.
     fn mean(&self) -> f64 {
         let worst = self.last.iter().copied().fold(0.0, f64::max);
         (self.last.iter().sum::<f64>() - worst) / (REMEMBERED - 1) as f64
@@ -185,7 +184,7 @@ impl Cost {
 mod tests {
     use super::*;
 
-    /// A disk that takes so many MB/s either way, and 50 µs for a sync.
+    /// A disk with a throughput in MB/s for each mode, and a sync time of 50 µs.
     struct Machine {
         direct: f64,
         buffered: f64,
@@ -197,13 +196,13 @@ mod tests {
             Duration::from_secs_f64(50e-6 + bytes as f64 / rate / 1e6)
         }
 
-        /// Writes rounds in the modes that are chosen. How long it took, and how many were direct.
+        /// Writes rounds in the selected modes. Returns the total time and the number of direct rounds.
         fn write(&self, modes: &mut IoModes, bytes: usize, rounds: u32) -> (Duration, u32) {
             let (mut all, mut direct) = (Duration::ZERO, 0);
             for round in 0..rounds {
                 let mode = modes.choose(bytes);
                 let took = self.took(mode, bytes);
-                // Now and then the disk has something else to do.
+                // Simulate an occasional stall from unrelated disk activity.
                 let stall = if round % 50 == 7 { Duration::from_millis(80) } else { Duration::ZERO };
                 modes.wrote(mode, bytes, took + stall);
                 all += took;
@@ -248,7 +247,7 @@ mod tests {
         for bytes in [1 << 20, 4096] {
             for _ in 0..1_000 {
                 let mode = modes.choose(bytes);
-                // Of small rounds direct ones are quicker here.
+                // On this disk, direct I/O is faster for small rounds.
                 let took = match (bytes, mode) {
                     (4096, IoMode::Direct) => Duration::from_micros(50),
                     (4096, IoMode::Buffered) => Duration::from_micros(90),

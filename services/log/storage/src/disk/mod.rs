@@ -1,7 +1,7 @@
-//! The one small door to a disk: a folder of files, with a simulated twin.
+//! Abstracts a disk as a directory of files, with real and simulated implementations.
 //!
-//! In: names, positions and bytes. Out: bytes, or the operating system's error, unchanged. Must never retry, buffer or
-//! decide; whoever calls knows which errors may be survived.
+//! Implementations return the operating system's errors unchanged, and never retry or buffer. The caller decides which
+//! errors are recoverable.
 
 mod home;
 mod io_mode;
@@ -23,124 +23,128 @@ use crate::aligned::AlignedBuf;
 
 const ZEROED_AT_ONCE: u64 = 1024 * 1024;
 
-/// Whether an error says that the disk is full, or a quota on it: no failure of the disk, and over once there is room.
+/// Returns whether an error means that the disk is full or a quota is exceeded. Such an error is not a disk failure,
+/// and ends once space is freed.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// A folder of files. All calls block.
+/// A directory of files. All calls block.
 pub trait Disk: Send + Sync + 'static {
-    /// Opens a file that is there.
+    /// Opens an existing file.
     ///
     /// # Errors
-    /// `NotFound`, or the system's.
+    /// `NotFound`, or another I/O error.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// As [`Disk::open`], to be written in whole [`BLOCK`](crate::aligned::BLOCK)s from aligned memory: past the page cache where the
-    /// system can (local file systems), which costs neither a copy nor fresh pages. Readers of the same file see what was written all the same.
+    /// Like [`Disk::open`], but for writing whole [`BLOCK`](crate::aligned::BLOCK)s from aligned memory.
+    ///
+    /// On local file systems, writes bypass the page cache, which avoids a copy and new pages. Other readers of the
+    /// file still see the written data.
     ///
     /// # Errors
-    /// As [`Disk::open`].
+    /// Same as [`Disk::open`].
     fn open_uncached(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.open(name)
     }
 
-    /// As [`Disk::open_uncached`], but written in whichever mode this disk is faster with, as rounds are: a write, then its sync.
+    /// Like [`Disk::open_uncached`], but writes use whichever I/O mode is faster on this disk for rounds: a write
+    /// followed by a sync.
     ///
     /// # Errors
-    /// As [`Disk::open`].
+    /// Same as [`Disk::open`].
     fn open_for_rounds(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.open_uncached(name)
     }
 
-    /// Makes an empty file, in place of any that is there. Its name is durable after [`Disk::sync_dir`].
+    /// Creates an empty file, replacing any existing one. Its name is durable after [`Disk::sync_dir`].
     ///
     /// # Errors
-    /// The system's.
+    /// Any I/O error.
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// The names of all files.
+    /// Returns the names of all files.
     ///
     /// # Errors
-    /// The system's.
+    /// Any I/O error.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// Renames a file, in place of any that has the new name. Durable after [`Disk::sync_dir`].
+    /// Renames a file, replacing any file with the new name. Durable after [`Disk::sync_dir`].
     ///
     /// # Errors
-    /// The system's.
+    /// Any I/O error.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
     /// Removes a file. Durable after [`Disk::sync_dir`].
     ///
     /// # Errors
-    /// The system's.
+    /// Any I/O error.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Makes names durable.
+    /// Syncs the directory, which makes changes to file names durable.
     ///
     /// # Errors
-    /// The system's; what is durable is then unknown.
+    /// Any I/O error, after which it is unknown what is durable.
     fn sync_dir(&self) -> io::Result<()>;
 
-    /// How many bytes may still be written.
+    /// Returns the free space in bytes.
     ///
     /// # Errors
-    /// The system's.
+    /// Any I/O error.
     fn available(&self) -> io::Result<u64>;
 }
 
-/// An open file. Positions are absolute; calls may come from several threads.
+/// An open file. Offsets are absolute, and calls may come from several threads.
 pub trait DiskFile: Send + Sync {
-    /// Fills `buf` from `at`.
+    /// Fills `buf` with the bytes at `offset`.
     ///
     /// # Errors
-    /// `UnexpectedEof` if the file ends before, or the system's.
+    /// `UnexpectedEof` if the file is too short, or another I/O error.
     fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<()>;
 
-    /// Fills `buf` from `at` with what the disk holds, past the page cache where the system can. Bytes that are not
-    /// synced may be among them: sync first to know what is durable.
+    /// Fills `buf` with the bytes at `offset`, bypassing the page cache where possible. The result may include unsynced
+    /// bytes, so sync first to read only durable data.
     ///
     /// # Errors
-    /// As [`DiskFile::read_at`].
+    /// Same as [`DiskFile::read_at`].
     fn read_at_uncached(&self, buf: &mut [u8], at: u64) -> io::Result<()>;
 
-    /// Writes all of `bytes` at `at`. Durable after [`DiskFile::sync_data`].
+    /// Writes all of `bytes` at `offset`. Durable after [`DiskFile::sync_data`].
     ///
     /// # Errors
-    /// One that [`is_full`], or the system's; any part may have been written.
+    /// An error that matches [`is_full`], or another I/O error. Any part of the data may have been written.
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
 
-    /// Makes an empty file so long, of zeros, with room for all of it on the disk. Durable after [`DiskFile::sync_data`].
+    /// Extends an empty file to `len` zero bytes, and preallocates the space. Durable after [`DiskFile::sync_data`].
     ///
     /// # Errors
-    /// `Unsupported` where the file system sets no room aside; one that [`is_full`], or the system's.
+    /// `Unsupported` if the file system cannot preallocate, an error that matches [`is_full`], or another I/O error.
     fn allocate(&self, len: u64) -> io::Result<()>;
 
-    /// Makes zeros of whole blocks, whose room stays set aside. Durable after [`DiskFile::sync_data`].
+    /// Zeroes whole blocks and keeps them allocated. Durable after [`DiskFile::sync_data`].
     ///
     /// # Errors
-    /// As [`DiskFile::write_at`].
+    /// Same as [`DiskFile::write_at`].
     fn zero(&self, at: u64, len: u64) -> io::Result<()> {
         write_zeros(at, len, |zeros, at| self.write_at(zeros, at))
     }
 
-    /// Makes what was written durable (fdatasync).
+    /// Makes the written data durable (fdatasync).
     ///
     /// # Errors
-    /// The system's; what is durable is then unknown, and trying again proves nothing.
+    /// Any I/O error, after which it is unknown what is durable. A successful retry proves nothing.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// The file's length in bytes.
+    /// Returns the file's length in bytes.
     ///
     /// # Errors
-    /// The system's.
+    /// Any I/O error.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether the file has no bytes.
+    /// Returns whether the file is empty.
     ///
     /// # Errors
-    /// The system's.
+    /// Any I/O error.
     fn is_empty(&self) -> io::Result<bool> {
         self.len().map(|len| len == 0)
     }

@@ -1,7 +1,6 @@
-//! A folder of the machine's file system that is only looked at, whoever has it.
+//! Provides read-only access to a volume directory, even while another process uses it.
 //!
-//! In: names and positions. Out: bytes, as the disk holds them. Must never lock, make, write or sync anything: what would be durable after a
-//! sync is taken as it is.
+//! It never locks, creates, writes or syncs anything. Unsynced data is read as if it were durable.
 
 use std::fs::File;
 use std::io;
@@ -13,17 +12,17 @@ use super::home::Home;
 use super::real::{available, names, read_uncached};
 use super::{Disk, DiskFile};
 
-/// See the module.
+/// A [`Disk`] that rejects all modifications and takes no lock.
 #[derive(Debug)]
 pub struct ReadOnlyDisk {
     home: Arc<Home>,
 }
 
 impl ReadOnlyDisk {
-    /// Looks at a folder that is there.
+    /// Opens an existing directory.
     ///
     /// # Errors
-    /// The system's.
+    /// Any I/O error.
     pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
         Ok(Self { home: Arc::new(Home::open(dir.as_ref().to_path_buf())?) })
     }

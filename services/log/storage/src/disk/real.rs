@@ -1,4 +1,4 @@
-//! The machine's disk.
+//! Implements [`Disk`] on the local file system.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
@@ -21,20 +21,20 @@ use crate::aligned::{AlignedBuf, BLOCK, to_blocks};
 
 const LOCK: &str = "volume.lock";
 
-/// A folder of the machine's file system, locked against other processes while this lives.
+/// A directory on the local file system, locked against other processes until this value is dropped.
 #[derive(Debug)]
 pub struct RealDisk {
     home: Arc<Home>,
-    // Held for its lock alone, which the system drops with the process, kill -9 included.
+    // Kept open only for its lock, which the OS releases when the process exits, even on `kill -9`.
     lock: File,
     modes: Arc<Mutex<IoModes>>,
 }
 
 impl RealDisk {
-    /// Opens a folder, makes it if it is not there, and locks it.
+    /// Opens and locks a directory, creating it if necessary.
     ///
     /// # Errors
-    /// `WouldBlock` if another process has it, or the system's.
+    /// `WouldBlock` if another process holds the lock, or another I/O error.
     pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
         let dir = dir.as_ref().to_path_buf();
         fs::create_dir_all(&dir)?;
@@ -49,7 +49,7 @@ impl RealDisk {
             ),
             TryLockError::Error(error) => error,
         })?;
-        // The folder's own name has to survive as well as what is in it.
+        // Sync the parent, so that the directory's own entry is durable too.
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             File::open(parent)?.sync_all()?;
         }
@@ -81,7 +81,6 @@ impl RealDisk {
         Ok(Arc::new(RealFile { home: Arc::clone(&self.home), path, file, direct, rounds }))
     }
 
-    /// The folder.
     pub fn dir(&self) -> &Path {
         self.home.dir()
     }
@@ -89,7 +88,7 @@ impl RealDisk {
 
 impl Drop for RealDisk {
     fn drop(&mut self) {
-        // To close the file is not enough: a child that is being forked has it too, until it becomes another program.
+        // Closing the file is not enough, because a forked child shares it until it calls `exec`.
         let _ = self.lock.unlock();
     }
 }
@@ -135,11 +134,11 @@ impl Disk for RealDisk {
     }
 }
 
-/// The names of a folder's files.
+/// Returns the sorted names of the directory's files, without the lock file.
 pub(super) fn names(home: &Home) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(home.dir()).map_err(|error| home.explain(error))? {
-        // A name that is not UTF-8 is none of ours.
+        // A name that is not UTF-8 cannot be one of our files.
         if let Ok(name) = entry?.file_name().into_string()
             && name != LOCK
         {
@@ -150,7 +149,7 @@ pub(super) fn names(home: &Home) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// How many bytes may still be written where a folder is.
+/// Returns the free space on the directory's file system.
 pub(super) fn available(home: &Home) -> io::Result<u64> {
     let stat = statvfs(home.dir()).map_err(|error| home.explain(error.into()))?;
     Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))
@@ -161,14 +160,14 @@ struct RealFile {
     path: PathBuf,
     file: File,
     direct: Option<Direct>,
-    /// None: it is no file of rounds.
+    /// `None` unless the file was opened for writing rounds.
     rounds: Option<Rounds>,
 }
 
-/// Writes rounds in the faster mode, and measures both.
+/// Times each round's write and sync, and feeds the result to the I/O mode selector.
 struct Rounds {
     modes: Arc<Mutex<IoModes>>,
-    /// What was written and not synced yet: in which mode, how many bytes, and since when.
+    /// The mode, size and start time of the write that is not yet synced.
     unsynced: Mutex<Option<(IoMode, usize, Instant)>>,
 }
 
@@ -190,10 +189,10 @@ impl Rounds {
     }
 }
 
-/// Writes past the page cache.
+/// A file handle for writes that bypass the page cache.
 struct Direct {
     file: File,
-    /// The system has refused a write: its blocks are larger than ours.
+    /// Set once the OS has rejected a direct write, because its blocks are larger than ours.
     refused: AtomicBool,
 }
 
@@ -202,7 +201,8 @@ impl Direct {
         is_aligned(bytes, at) && !self.refused.load(Ordering::Relaxed)
     }
 
-    /// None: it is refused, and may be written another way. What was written of it is to be written again.
+    /// Writes with direct I/O. Returns `None` if that is not possible, and the caller must then write all the bytes
+    /// with buffered I/O.
     fn write(&self, bytes: &[u8], at: u64) -> Option<io::Result<()>> {
         if !self.takes(bytes, at) {
             return None;
@@ -219,7 +219,7 @@ impl Direct {
     }
 }
 
-/// Fills `buf` with what the disk holds of a file, past the page cache where the system can.
+/// Fills `buf` from a file, bypassing the page cache where possible.
 pub(super) fn read_uncached(
     home: &Home,
     path: &Path,
@@ -229,7 +229,7 @@ pub(super) fn read_uncached(
 ) -> io::Result<()> {
     match read_direct(home, path, buf, at) {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-            // No O_DIRECT here (tmpfs, some network file systems): have the clean pages dropped instead.
+            // O_DIRECT is unsupported (tmpfs, some network file systems), so evict the clean pages instead.
             let (from, len) = (at as i64, buf.len() as i64);
             posix_fadvise(file, from, len, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
             file.read_exact_at(buf, at)
@@ -238,9 +238,10 @@ pub(super) fn read_uncached(
     }
 }
 
-/// Reads whole aligned blocks with O_DIRECT. `Err(InvalidInput)` where the file system cannot.
+/// Reads whole aligned blocks with O_DIRECT. Fails with `InvalidInput` if the file system does not support it.
 fn read_direct(home: &Home, path: &Path, buf: &mut [u8], at: u64) -> io::Result<()> {
-    // Opened when needed: recovery and verification alone read so, and a descriptor for each file would add up.
+    // Opened on demand: only recovery and verification read this way, and a second descriptor for every file would add
+    // up.
     let direct = OpenOptions::new().read(true).custom_flags(OFlag::O_DIRECT.bits()).open(path);
     let direct = direct.map_err(|error| home.explain(error))?;
     if is_aligned(buf, at) {
@@ -254,12 +255,12 @@ fn read_direct(home: &Home, path: &Path, buf: &mut [u8], at: u64) -> io::Result<
     Ok(())
 }
 
-/// File systems of this machine. On others a write past the page cache may outlive the process that began it, with nothing that the next
-/// process could sync: it would land on what that one has written in its place.
+/// Returns whether the file system is local. On other file systems, a direct write may outlive its process, and the
+/// next process cannot sync it. It could then overwrite that process's data.
 fn may_write_directly(kind: FsType) -> bool {
     const ZFS: FsType = FsType(0x2fc1_2fc1);
     [
-        // ext2 and ext3, too.
+        // Also matches ext2 and ext3.
         statfs::EXT4_SUPER_MAGIC,
         statfs::XFS_SUPER_MAGIC,
         statfs::BTRFS_SUPER_MAGIC,
@@ -267,19 +268,19 @@ fn may_write_directly(kind: FsType) -> bool {
         ZFS,
         statfs::OVERLAYFS_SUPER_MAGIC,
         statfs::TMPFS_MAGIC,
-        // Its kernel part waits for the file system's process, whatever becomes of the one that writes.
+        // The kernel waits for the FUSE daemon, even if the writing process dies.
         statfs::FUSE_SUPER_MAGIC,
     ]
     .contains(&kind)
 }
 
-/// Whether direct I/O takes these bytes at this place.
+/// Returns whether the buffer address, length and offset are aligned for direct I/O.
 fn is_aligned(bytes: &[u8], at: u64) -> bool {
     let whole = |value: u64| value.is_multiple_of(BLOCK as u64);
     whole(at) && whole(bytes.len() as u64) && bytes.as_ptr().align_offset(BLOCK) == 0
 }
 
-/// `read_exact_at`, but a short read must end at a block boundary for the next one to be aligned.
+/// Like `read_exact_at`, but a short read must end at a block boundary, so that the next read is aligned.
 fn read_blocks(file: &File, buf: &mut [u8], at: u64) -> io::Result<()> {
     let mut done = 0;
     while done < buf.len() {

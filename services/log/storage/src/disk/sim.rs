@@ -1,13 +1,14 @@
-//! A disk in memory that forgets, tears, fails and fills up as real ones do, from a seed.
+//! Simulates a disk in memory, with lost and torn writes, I/O errors and limited space, all driven by a seed.
 //!
-//! What it models, at the grain of 512-byte sectors:
-//! - writes go to a page cache; [`DiskFile::sync_data`] makes them durable; names go through [`Disk::sync_dir`];
-//! - [`SimDisk::lose_power`] keeps any subset of the sectors written since the last sync, and of the changes of names;
-//! - [`SimDisk::kill`] ends the process: the page cache survives, unsynced;
-//! - [`SimDisk::crash_at`] does either in the middle of the n-th operation;
-//! - an fsync that fails ([`SimDisk::fail_sync`]) leaves pages that read well and are on no disk, as Linux does;
-//! - a write that fails ([`SimDisk::fail_write`]) leaves any part of its bytes, as one past the page cache does;
-//! - a capacity ([`SimDisk::set_capacity`]) or a quota ([`SimDisk::set_quota`]), flipped bits ([`SimDisk::flip`]), lost files ([`SimDisk::lose_file`]).
+//! The model works on 512-byte sectors:
+//! - Writes go to a page cache. [`DiskFile::sync_data`] makes them durable, and [`Disk::sync_dir`] does so for names.
+//! - [`SimDisk::lose_power`] keeps any subset of the unsynced sectors and name changes.
+//! - [`SimDisk::kill`] ends the process. The page cache survives, unsynced.
+//! - [`SimDisk::crash_at`] places either event in the middle of the n-th operation.
+//! - A failed fsync ([`SimDisk::fail_sync`]) leaves pages that are readable but not on disk, as on Linux.
+//! - A failed write ([`SimDisk::fail_write`]) leaves any prefix of its bytes, as direct I/O can.
+//! - Tests can set a capacity ([`SimDisk::set_capacity`]) or a quota ([`SimDisk::set_quota`]), flip bits
+//!   ([`SimDisk::flip_bits`]) and lose files ([`SimDisk::lose_file`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,18 +23,18 @@ use super::{Disk, DiskFile};
 
 const SECTOR: usize = 512;
 
-/// How much of what was not synced a power loss leaves.
+/// How much unsynced data survives a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PowerLoss {
-    /// Nothing.
+    /// All unsynced data is lost.
     Nothing,
-    /// Everything: the disk wrote its cache out in time.
+    /// All unsynced data survives, because the disk wrote out its cache in time.
     Everything,
-    /// Each sector and each change of a name by a coin, biased anew for each loss.
+    /// Each sector and name change survives at random, with a new probability for each power loss.
     Any,
 }
 
-/// The simulated disk. Clones are the same disk.
+/// A simulated disk. Clones share the same state.
 #[derive(Clone)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
@@ -41,7 +42,7 @@ pub struct SimDisk {
 
 struct State {
     rng: Rng,
-    /// Counts processes: handles of one that was killed work no more.
+    /// Incremented at each restart, which invalidates the file handles of the previous process.
     life: u64,
     names: BTreeMap<String, u64>,
     durable_names: BTreeMap<String, u64>,
@@ -65,18 +66,18 @@ enum NameChange {
 
 #[derive(Default)]
 struct Content {
-    /// What the process reads.
+    /// The contents as the process reads them, including unsynced writes.
     cache: Vec<u8>,
-    /// What the disk holds.
+    /// The contents that survive a power loss.
     durable: Vec<u8>,
     /// Writes since the last sync, in order.
     unsynced: Vec<(usize, Vec<u8>)>,
-    /// Sectors whose write failed in an fsync: clean in the cache, and not on the disk.
+    /// Sectors that a failed fsync did not write. They are clean in the cache, but not on the disk.
     lost: BTreeSet<usize>,
 }
 
 impl SimDisk {
-    /// An empty disk that draws from `seed`.
+    /// Creates an empty disk whose random behaviour derives from `seed`.
     pub fn new(seed: u64) -> Self {
         let state = State {
             rng: Rng::seed_from_u64(seed),
@@ -97,7 +98,7 @@ impl SimDisk {
         Self { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Power goes and comes back. Whoever used the disk has to open it again.
+    /// Simulates a power loss and a reboot. All files must be reopened.
     pub fn lose_power(&self, loss: PowerLoss) {
         let mut state = self.state.lock();
         let state = &mut *state;
@@ -123,18 +124,18 @@ impl SimDisk {
         state.revive();
     }
 
-    /// The process ends at once; what it wrote stays in the page cache, unsynced.
+    /// Simulates killing the process. Its unsynced writes stay in the page cache.
     pub fn kill(&self) {
         self.state.lock().revive();
     }
 
-    /// How many operations that change something there have been.
+    /// Returns the number of mutating operations so far.
     pub fn ops(&self) -> u64 {
         self.state.lock().ops
     }
 
-    /// From the n-th operation on (counted as [`SimDisk::ops`] does) all fail, that one half done, until
-    /// [`SimDisk::lose_power`] or [`SimDisk::kill`].
+    /// Crashes during operation `op`, as counted by [`SimDisk::ops`]. That operation is partly done, and all later ones
+    /// fail until [`SimDisk::lose_power`] or [`SimDisk::kill`].
     pub fn crash_at(&self, op: u64) {
         self.state.lock().crash_at = Some(op);
     }
@@ -144,32 +145,32 @@ impl SimDisk {
         self.state.lock().crashed
     }
 
-    /// Lets the n-th sync of file data from now fail with EIO, 0 being the next. Its pages stay readable and clean.
+    /// Makes a data sync fail with EIO after `after` successful ones. Its pages stay readable and clean.
     pub fn fail_sync(&self, after: u64) {
         self.state.lock().syncs_until_failure = Some(after);
     }
 
-    /// Lets the n-th write from now fail with EIO, 0 being the next. Any part of it is written.
+    /// Makes a write fail with EIO after `after` successful ones. A random prefix of its data is written.
     pub fn fail_write(&self, after: u64) {
         self.state.lock().writes_until_failure = Some(after);
     }
 
-    /// How many bytes all files together may have.
+    /// Sets the maximum total size of all files.
     pub fn set_capacity(&self, bytes: u64) {
         self.state.lock().capacity = bytes;
     }
 
-    /// As [`SimDisk::set_capacity`], but [`Disk::available`] does not know of it.
+    /// Like [`SimDisk::set_capacity`], but [`Disk::available`] does not reflect the limit.
     pub fn set_quota(&self, bytes: u64) {
         self.state.lock().quota = bytes;
     }
 
-    /// How many bytes all files together have.
+    /// Returns the total size of all files.
     pub fn used(&self) -> u64 {
         self.state.lock().used()
     }
 
-    /// Flips the bits of `mask` in one byte, on the disk and in the cache. Whether there is such a byte.
+    /// Flips the bits of `mask` in one byte, both on the disk and in the cache. Returns whether the byte exists.
     pub fn flip(&self, name: &str, at: u64, mask: u8) -> bool {
         let mut state = self.state.lock();
         let at = at as usize;
@@ -185,7 +186,7 @@ impl SimDisk {
         })
     }
 
-    /// Fills a range with zeros, on the disk and in the cache: a write that the disk confirmed and dropped.
+    /// Zeroes a range both on the disk and in the cache, to simulate a write that the disk confirmed but dropped.
     pub fn zero(&self, name: &str, at: u64, len: u64) {
         let mut state = self.state.lock();
         if let Some(content) = state.content_mut(name) {
@@ -196,14 +197,14 @@ impl SimDisk {
         }
     }
 
-    /// Takes a file away for good. Whether it was there.
+    /// Removes a file permanently. Returns whether it existed.
     pub fn lose_file(&self, name: &str) -> bool {
         let mut state = self.state.lock();
         state.durable_names.remove(name);
         state.names.remove(name).is_some()
     }
 
-    /// A file's bytes as a process reads them.
+    /// Returns a file's contents as a process would read them.
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
         self.state.lock().content_mut(name).map(|content| content.cache.clone())
     }
@@ -245,7 +246,7 @@ impl State {
         if self.crashed { Err(io::Error::other("simulated crash")) } else { Ok(()) }
     }
 
-    /// Counts an operation. `Ok(true)`: it is the one in which the process ends, to be half done.
+    /// Counts an operation. Returns `Ok(true)` if the crash hits this operation, which must then be only partly done.
     fn step(&mut self) -> io::Result<bool> {
         self.alive()?;
         self.ops += 1;
@@ -253,7 +254,7 @@ impl State {
         Ok(self.crashed)
     }
 
-    /// A step that is done or not, by a coin if the crash hits it.
+    /// Counts an all-or-nothing operation. If the crash hits it, it takes effect with probability one half.
     fn atomic_step(&mut self) -> io::Result<()> {
         if self.step()? && self.rng.random_bool(0.5) { self.alive() } else { Ok(()) }
     }
@@ -283,7 +284,7 @@ impl NameChange {
 }
 
 impl Content {
-    /// Applies each sector of each unsynced write, in order, with probability `keep`, to what is durable.
+    /// Makes each sector of each unsynced write durable with the given probability, in write order.
     fn persist_some(&mut self, rng: &mut Rng, keep: f64) {
         for (at, bytes) in &self.unsynced {
             for (sector, part) in sectors(*at, bytes) {
@@ -322,7 +323,7 @@ impl Content {
     }
 }
 
-/// The parts of a write, cut at sector boundaries, each with its position.
+/// Splits a write at sector boundaries, and returns each part with its offset.
 fn sectors(at: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     let mut done = 0;
     std::iter::from_fn(move || {
@@ -409,8 +410,8 @@ impl SimFile {
         if state.life != self.life {
             return Err(io::Error::other("a handle of a process that has ended"));
         }
-        // Taken out for the call, so that the file and the rest of the disk can both be changed. A file without a
-        // name lives on while it is open, as on Unix.
+        // Remove the content during the call, so that it and the rest of the state can both be borrowed mutably. An
+        // unlinked file lives on while it is open, as on Unix.
         let mut content = state.files.remove(&self.file).unwrap_or_default();
         let result = act(&mut state, &mut content);
         state.files.insert(self.file, content);
@@ -424,7 +425,7 @@ fn read(from: &[u8], buf: &mut [u8], at: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether this is the operation that fails; those before it are counted down.
+/// Counts down, and returns whether this operation is the one that must fail.
 fn fails(until: &mut Option<u64>) -> bool {
     *until = match *until {
         Some(0) => {
@@ -458,7 +459,7 @@ impl DiskFile for SimFile {
         self.with(|state, content| {
             let at = at as usize;
             let grows = (at + bytes.len()).saturating_sub(content.cache.len()) as u64;
-            // This file's own bytes are not in `used` while it is taken out.
+            // `used_bytes` excludes this file while its content is removed from the state.
             let used = state.used() + content.cache.len() as u64;
             let room = state.capacity.min(state.quota).saturating_sub(used);
             if state.step()? {

@@ -1,31 +1,31 @@
-//! A disk under the eyes of a test, which hears what is done to it: to count, to refuse, or to hold up.
+//! Wraps a disk with hooks, so that tests can count, fail or delay its operations.
 
 use std::io;
 use std::sync::Arc;
 
 use super::{Disk, DiskFile};
 
-/// What a test hears. Whatever it does not care about passes.
+/// Hooks for disk operations. Each does nothing by default.
 pub trait Watch: Send + Sync + 'static {
-    /// A file is about to be opened or made.
+    /// Called before a file is opened or created.
     ///
     /// # Errors
-    /// It is not; the caller gets this.
+    /// An error prevents the open, and is returned to the caller.
     fn opens(&self) -> io::Result<()> {
         Ok(())
     }
 
-    /// A file was closed.
+    /// Called when a file is closed, or when opening it failed.
     fn closed(&self) {}
 
-    /// So many bytes are about to be read past every cache.
+    /// Called before a read that bypasses all caches, with its size in bytes.
     fn reads_uncached(&self, _bytes: usize) {}
 
-    /// A file is about to be synced.
+    /// Called before a file is synced.
     fn syncs(&self) {}
 }
 
-/// See the module.
+/// A [`Disk`] that reports its operations to a [`DiskObserver`].
 #[derive(Clone)]
 pub struct WatchedDisk {
     disk: Arc<dyn Disk>,
@@ -38,7 +38,6 @@ struct WatchedFile {
 }
 
 impl WatchedDisk {
-    /// Puts itself over a disk.
     pub fn new(disk: Arc<dyn Disk>, watch: Arc<dyn Watch>) -> Self {
         Self { disk, watch }
     }

@@ -1,6 +1,6 @@
-//! From a run of frames to one batch of rows.
+//! Turns a run of consecutive frames into one batch of index rows.
 //!
-//! What a frame changes depends on the frame and on the rows before it, on nothing else, so a replay comes to the same index.
+//! A frame's effect depends only on the frame and the existing rows, so a replay produces the same index.
 
 use std::collections::BTreeMap;
 
@@ -18,29 +18,25 @@ use super::{
 };
 use crate::{Chain, FrameHeader, FrameKind, Place};
 
-/// What a committed and flushed frame does to the index.
+/// The parts of a committed, flushed frame that the index needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrameEffects {
-    /// The frame's header.
     pub header: FrameHeader,
-    /// Where the frame lies.
     pub place: Place,
-    /// The idempotent producer of its batch, if it has one.
+    /// The batch's idempotent producer, if any.
     pub producer: Option<ProducerBatch>,
-    /// What its batch has to do with a transaction.
+    /// The batch's role in a transaction, if any.
     pub transaction: Option<TransactionStep>,
-    /// The highest timestamp in its batch; without meaning for other kinds than Events.
+    /// Highest timestamp in the batch; meaningful only for `Events` frames.
     pub max_timestamp: Timestamp,
-    /// The rows that it keeps, as [`KeptRow`](crate::KeptRow) has them; none, where its kind has none.
+    /// Encoded [`StateRow`](crate::StateRow)s; `None` for frame kinds that carry none.
     pub kept: Option<Bytes>,
 }
 
-/// What a batch says of its idempotent producer.
+/// Idempotent producer metadata of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProducerBatch {
-    /// Who.
     pub id: ProducerId,
-    /// In which epoch.
     pub epoch: ProducerEpoch,
     /// The sequence of the first event.
     pub first_sequence: i32,
@@ -48,7 +44,7 @@ pub struct ProducerBatch {
     pub last_sequence: i32,
 }
 
-/// The rows of a run, gathered. Rows that many frames of a run change are read once and written once.
+/// Accumulates the row changes of a run, so that a row touched by many frames is read and written once.
 pub(super) struct Run<'a> {
     kv: &'a dyn KeyValue,
     cache: &'a mut RowCache,
@@ -64,7 +60,7 @@ pub(super) struct Run<'a> {
     batch: Batch,
 }
 
-/// What a run adds to a lane.
+/// The changes that a run makes to one lane.
 struct LaneRun {
     state: LaneState,
     first: Offset,
@@ -72,7 +68,7 @@ struct LaneRun {
 }
 
 impl<'a> Run<'a> {
-    /// A run that begins after the shard's applied mark. Rows in the `cache` are not read.
+    /// Starts a run after the shard's applied mark. Rows found in `cache` are not read from the store.
     pub fn after(kv: &'a dyn KeyValue, cache: &'a mut RowCache, shard: ShardId) -> Result<Self, IndexError> {
         let before_all = AppliedMark {
             seq: Seq::ZERO,
@@ -97,7 +93,7 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Adds the next frame, or says why it cannot be the next.
+    /// Adds the next frame, or fails if it does not continue the log.
     pub fn add(&mut self, frame: &FrameEffects) -> Result<(), IndexError> {
         let header = &frame.header;
         let (shard, seq) = (self.shard, header.seq);
@@ -158,7 +154,7 @@ impl<'a> Run<'a> {
             _ => return Err(IndexError::EventCount { lane, seq, events }),
         };
         frames.push(LaneFrame { events, seq, place: frame.place });
-        // Only a batch that exceeds all before it can be the first that reaches some time.
+        // Only a batch with a new maximum timestamp can be the result of a time lookup.
         if state.events == 0 || frame.max_timestamp > state.max_timestamp {
             self.batch.put(TimeRow::FAMILY, keys::time(lane, frame.max_timestamp), TimeRow(base).encode());
             state.max_timestamp = frame.max_timestamp;
@@ -203,7 +199,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Writes all rows and the mark. How many bytes of earlier frames are dead by them, in each file of the volume.
+    /// Writes all rows and the mark. Returns the bytes of earlier frames that this made dead, per volume file.
     pub fn write(self) -> Result<BTreeMap<u64, u64>, IndexError> {
         let Self {
             kv,
@@ -243,7 +239,7 @@ impl<'a> Run<'a> {
         }
         batch.put(AppliedMark::FAMILY, keys::shard(shard), mark.encode());
         if let Err(error) = kv.write(batch) {
-            // It may have been done or not.
+            // The write may or may not have taken effect.
             cache.forget();
             return Err(error.into());
         }

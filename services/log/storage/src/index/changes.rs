@@ -1,7 +1,6 @@
-//! What has happened to lanes, for whoever meters them: which have changed, and what a copy went on without. In memory alone.
+//! Tracks in memory, for metering, which lanes changed and which of their bytes a replica skipped.
 //!
-//! In: lanes whose rows were written. Out: those of a shard since it was last asked. Must never grow for a shard that nobody watches, but by
-//! what was skipped.
+//! Changes are recorded only for watched shards, so an unwatched shard uses memory only for its skipped ranges.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -9,7 +8,7 @@ use std::ops::Range;
 use meridian_types::{Lane, ShardId};
 use parking_lot::Mutex;
 
-/// See the module.
+/// Recently changed lanes per watched shard, and the last skipped byte range per lane.
 #[derive(Debug, Default)]
 pub struct LaneChanges {
     changed: Mutex<BTreeMap<ShardId, BTreeSet<Lane>>>,
@@ -17,29 +16,30 @@ pub struct LaneChanges {
 }
 
 impl LaneChanges {
-    /// The lanes of a shard that have grown or were trimmed since the last call. None: it was not watched, and is from now on.
+    /// Returns the lanes that grew or were trimmed since the last call. Returns `None` and starts watching if the shard
+    /// was not watched.
     pub fn take(&self, shard: ShardId) -> Option<BTreeSet<Lane>> {
         self.changed.lock().insert(shard, BTreeSet::new())
     }
 
-    /// Watches a shard no more.
     pub fn leave(&self, shard: ShardId) {
         self.changed.lock().remove(&shard);
     }
 
-    /// The last run of a lane's bytes, counted from offset 0, that this replica went on without since the index was opened.
+    /// Returns the last byte range of the lane, counted from offset 0, that this replica skipped since the index was
+    /// opened.
     pub fn skipped(&self, lane: Lane) -> Option<Range<u64>> {
         self.skipped.lock().get(&lane).cloned()
     }
 
-    /// To be called after their rows are written: whoever hears of them reads those.
+    /// Marks lanes as changed. Call this after writing their rows, because the watcher then reads them.
     pub(super) fn note(&self, shard: ShardId, lanes: impl IntoIterator<Item = Lane>) {
         if let Some(changed) = self.changed.lock().get_mut(&shard) {
             changed.extend(lanes);
         }
     }
 
-    /// To be called before its row is written: nobody is to take these bytes for some that came.
+    /// Records a skipped range. Call this before writing the lane's row, so the bytes are never counted as received.
     pub(super) fn note_skipped(&self, lane: Lane, bytes: Range<u64>) {
         let mut skipped = self.skipped.lock();
         let before = skipped.get(&lane).filter(|before| before.end == bytes.start);

@@ -1,20 +1,19 @@
-//! What every [`KeyValue`] has to do, run by both twins, and a comparison of one with the other.
+//! Conformance suite for [`KeyValue`] implementations, and a differential test between two of them.
 
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
 use super::{Batch, Direction, Family, KeyRange, KeyValue, Pair};
 
-/// A floor that can lose power.
+/// A key-value store under test that can simulate a crash.
 pub(super) trait Subject: Sized {
-    /// The floor.
     fn kv(&self) -> &dyn KeyValue;
-    /// Loses what was not flushed and comes back.
+    /// Discards unflushed writes and reopens the store.
     #[must_use]
     fn crash(self) -> Self;
 }
 
-/// All laws, each on a new subject.
+/// Runs every conformance check, each on a fresh store.
 pub(super) fn suite<S: Subject>(new: impl Fn() -> S) {
     starts_empty(new());
     the_later_change_holds(new());
@@ -80,7 +79,7 @@ fn families_are_apart(subject: impl Subject) {
 fn scans_go_both_ways_within_their_range(subject: impl Subject) {
     let kv = subject.kv();
     let keys: [&[u8]; 7] = [b"a", b"b", b"b\0", b"ba", b"b\xff", b"c", b"\xff\xff"];
-    // Half of them flushed, half of them not: a scan has to merge them.
+    // Flush only half of the keys, so that a scan must merge flushed and unflushed rows.
     for key in keys.iter().step_by(2) {
         put(kv, Family::Offsets, key, key);
     }
@@ -166,7 +165,7 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    // Few short keys, so that they meet, also as prefixes of each other.
+    // Use few, short keys so that they collide and are prefixes of each other.
     let family = || prop::sample::select(&Family::ALL[..4]);
     let key = || prop::collection::vec(prop::sample::select(&[0u8, 1, 0x7f, 0xff][..]), 0..3);
     let value = || prop::option::weighted(0.7, prop::collection::vec(any::<u8>(), 0..40));
@@ -182,7 +181,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..60)
 }
 
-/// Random steps, done by both: every answer is the same, and so is what is left.
+/// Applies the same random steps to both stores and checks that results and final contents match.
 pub(super) fn compare<A: Subject, B: Subject>(a: impl Fn() -> A, b: impl Fn() -> B) {
     let mut runner = TestRunner::new(Config { cases: 48, source_file: Some(file!()), ..Config::default() });
     let outcome = runner.run(&steps(), |steps| {

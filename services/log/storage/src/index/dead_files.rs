@@ -1,4 +1,4 @@
-//! How much lies dead in each file of the volume.
+//! Counts the dead bytes (frames that are no longer needed) in each volume file.
 
 use std::collections::BTreeMap;
 
@@ -7,20 +7,20 @@ use meridian_types::Timestamp;
 use super::keys::{self, Family};
 use super::{Direction, IndexError, KeyRange, KeyValue, RowError};
 
-/// What lies dead in a file of the volume.
+/// The amount of data in a volume file that is no longer needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeadBytes {
-    /// So many bytes of frames.
+    /// Total size of the dead frames.
     pub bytes: u64,
-    /// Since when there are any.
+    /// Time at which the file first had dead bytes.
     pub since: Timestamp,
 }
 
-/// By file.
+/// Dead bytes, keyed by file number.
 pub(super) type DeadFiles = BTreeMap<u64, DeadBytes>;
 
 impl DeadBytes {
-    /// Reads all that the index knows.
+    /// Loads the counts of all files from the index.
     pub(super) fn read_all(kv: &dyn KeyValue) -> Result<DeadFiles, IndexError> {
         let range = KeyRange::prefix(&keys::cursor(keys::DEAD_FILES, &[]));
         let pairs = kv.scan(Family::Cursors, &range, Direction::Forward, usize::MAX)?;

@@ -1,7 +1,6 @@
-//! What leaves the index: the beginnings of lanes, and frames that were stored again or dropped when a file of the volume is settled.
+//! Removes data from the index: trims lanes, and records the frames that compaction moved or dropped.
 //!
-//! In: how far a lane is not kept any more; where frames lie now; runs that a checkpoint stands for. Out: how much lies dead in each file.
-//! Must never drop a frame of a lane that is kept, nor the lane's end.
+//! Also counts the dead bytes in each file. A lane's retained frames and its end offset are never dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,52 +14,50 @@ use super::{AppliedMark, Batch, Direction, Index, IndexError, KeyRange, LaneStat
 use crate::checkpoint::DroppedEnd;
 use crate::{Dropped, FRAME_HEADER_BYTES, FrameHeader, FrameKind, Place};
 
-/// Rows that one step of trimming takes.
+/// Maximum number of rows that one trim step processes.
 const TRIMMED_AT_ONCE: usize = 256;
-/// Frames that are so far apart are changed apart: what is between them need not be read.
+/// Frames at least this many seqs apart are updated separately, to avoid reading the rows between them.
 const APART: u64 = 4096;
 
-/// What a step of trimming came to.
+/// The result of one trim step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Trimmed {
-    /// Events that are not kept any more.
+    /// Number of events removed.
     pub events: u64,
-    /// Their bytes.
+    /// Payload bytes removed.
     pub bytes: u64,
-    /// There is more to be trimmed.
+    /// Whether another step is needed.
     pub more: bool,
 }
 
-/// What a copy goes on behind, and never had.
+/// The amount of data that a replica skipped without ever receiving it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Skipped {
-    /// Events.
     pub events: u64,
-    /// Their bytes.
     pub bytes: u64,
 }
 
-/// What became of a file's frames of one shard.
+/// The result of compacting one shard's frames in a volume file.
 #[derive(Clone, Debug, Default)]
 pub struct Settled {
-    /// Which file.
+    /// Number of the compacted file.
     pub file: u64,
-    /// Those that were stored again: where they were, and where they are.
+    /// Rewritten frames, with their old and new locations.
     pub moved: Vec<(FrameHeader, Place, Place)>,
-    /// Those that were dropped, and where the checkpoint lies that stands for them.
+    /// Dropped ranges, each with the location of the checkpoint that replaces it.
     pub dropped: Vec<(Dropped, Place)>,
 }
 
 impl Index {
-    /// What lies dead in each file of the volume, as far as it is counted.
+    /// Returns the dead bytes counted so far in each volume file.
     pub fn dead_files(&self) -> BTreeMap<u64, DeadBytes> {
         self.dead.lock().clone()
     }
 
-    /// A file is gone.
+    /// Removes the dead-byte count of a deleted file.
     ///
     /// # Errors
-    /// The index cannot be written.
+    /// Fails if the index cannot be written.
     pub fn forget_file(&self, file: u64) -> Result<(), IndexError> {
         let mut batch = Batch::default();
         batch.delete(Family::Cursors, keys::cursor(keys::DEAD_FILES, &file.to_be_bytes()));
@@ -68,10 +65,10 @@ impl Index {
         Ok(self.kv.write(batch)?)
     }
 
-    /// Drops a part of what a lane has before an offset, in whole frames.
+    /// Runs one step of trimming a lane up to `before`, in whole frames.
     ///
     /// # Errors
-    /// The index cannot be read or written.
+    /// Fails if the index cannot be read or written.
     pub fn trim(&self, lane: Lane, before: Offset, now: Timestamp) -> Result<Trimmed, IndexError> {
         let Some(known) = self.lane(lane)? else { return Ok(Trimmed::default()) };
         if before <= known.start || known.start == known.end {
@@ -85,7 +82,7 @@ impl Index {
             self.rows::<OffsetsRow, _>(&range, Direction::Forward, TRIMMED_AT_ONCE, keys::parse_under_lane)?;
         let mut batch = Batch::default();
         let mut trimmed = Trimmed { more: rows.len() == TRIMMED_AT_ONCE, ..Trimmed::default() };
-        // Nothing of the lane is left behind these rows.
+        // True if these are the lane's last rows.
         let mut is_last = !trimmed.more;
         let mut dead: BTreeMap<u64, u64> = BTreeMap::new();
         for ((_, first), row) in rows {
@@ -93,7 +90,7 @@ impl Index {
             let gone: Vec<_> =
                 located(lane, first, &row).take_while(|frame| frame.next_offset() <= before).collect();
             let Some(last) = gone.last() else {
-                // What is between was dropped where this copy came from.
+                // The offsets in between were already dropped at this replica's source.
                 state.start = state.start.max(before.min(first));
                 (trimmed.more, is_last) = (false, false);
                 break;
@@ -136,7 +133,8 @@ impl Index {
         }
     }
 
-    /// The last row before the lane's start stays: without it a time that was reached there would seem to be reached much later.
+    /// Trims the lane's time rows. The last row before `start` stays; otherwise a lookup of a time reached there would
+    /// return a much later offset.
     fn trim_times(&self, lane: Lane, start: Offset, batch: &mut Batch) -> Result<(), IndexError> {
         let range = KeyRange::prefix(&keys::lane(lane));
         let most = TRIMMED_AT_ONCE * ROW_FRAMES;
@@ -148,16 +146,16 @@ impl Index {
         Ok(())
     }
 
-    /// Says what became of frames of a shard when a file was settled, in one batch. What is not as it was any more, as a frame that was repaired
-    /// meanwhile, stays as it is.
+    /// Records a compaction result in one batch. Frames that changed in the meantime, for example through repair, are
+    /// left as they are.
     ///
     /// # Errors
-    /// The index cannot be read or written.
+    /// Fails if the index cannot be read or written.
     pub fn settle(&self, shard: ShardId, settled: &Settled, now: Timestamp) -> Result<(), IndexError> {
         self.stamp_at_least(DROPPING_FORMAT)?;
         let mut cache = self.applying[stripe(shard)].lock();
         let mut batch = Batch::default();
-        // By their first frames, with their last ones.
+        // Each entry is (first seq, last seq, change); sorted by first seq below.
         let mut changes: Vec<(Seq, Seq, Change<'_>)> = Vec::new();
         changes.extend(settled.moved.iter().map(|of| (of.0.seq, of.0.last_seq(), Change::Moved(of))));
         changes.extend(
@@ -165,7 +163,7 @@ impl Index {
         );
         changes.sort_by_key(|(first, ..)| *first);
         let mut offsets: BTreeMap<(Lane, Offset), OffsetsRow> = BTreeMap::new();
-        // Checkpoints in other files that this one's took the place of.
+        // Bytes of checkpoints in other files that the new checkpoints supersede.
         let mut dead: BTreeMap<u64, u64> = BTreeMap::new();
         for group in changes.chunk_by(|one, next| next.0.0.saturating_sub(one.1.0) < APART) {
             let (Some(first), Some(last)) = (group.first(), group.last()) else { continue };
@@ -216,7 +214,7 @@ impl Index {
         offsets: &mut BTreeMap<(Lane, Offset), OffsetsRow>,
     ) -> Result<(), IndexError> {
         let lane = header.lane();
-        // It was trimmed meanwhile, if it is not there.
+        // A missing row means that the frame was trimmed in the meantime.
         let Some((first, row)) = self.offsets_row(lane, header.base_offset)? else { return Ok(()) };
         let row = offsets.entry((lane, first)).or_insert(row);
         if let Some(frame) =
@@ -227,10 +225,10 @@ impl Index {
         Ok(())
     }
 
-    /// A log goes on behind frames that its source has dropped. The run begins where the shard's mark ends. What of it this copy never had.
+    /// Advances a log past frames that its source has dropped, and returns how much this replica missed.
     ///
     /// # Errors
-    /// It does not; or the index cannot be read or written.
+    /// Fails if `run` does not start directly after the applied mark, or if the index cannot be read or written.
     pub fn skip(&self, shard: ShardId, run: &Dropped, place: Place) -> Result<Skipped, IndexError> {
         self.stamp_at_least(DROPPING_FORMAT)?;
         let mut cache = self.applying[stripe(shard)].lock();
@@ -261,11 +259,11 @@ impl Index {
             }
             self.lose_markers(lane, state.end, &mut batch)?;
             let events = dropped.end.0 - state.end.0;
-            // Of those that were here before, the source has counted the bytes too.
+            // The source's byte count includes events that this replica already has, so prorate it.
             let part = u128::from(dropped.bytes) * u128::from(events.min(dropped.events));
             let bytes = u64::try_from(part / u128::from(dropped.events.max(1))).unwrap_or(u64::MAX);
             if dropped.last_timestamp > state.max_timestamp {
-                // Later events may have earlier times: whoever looks for these begins here.
+                // Later events may have earlier timestamps, so lookups for them must start here.
                 let key = keys::time(lane, dropped.last_timestamp);
                 batch.put(TimeRow::FAMILY, key, TimeRow(dropped.end).encode());
                 state.max_timestamp = dropped.last_timestamp;
@@ -298,7 +296,7 @@ impl Index {
         Ok(skipped)
     }
 
-    /// All that the rows say which tell of any of these frames.
+    /// Loads every location row that covers a frame in `first..=last`.
     fn places_within(&self, shard: ShardId, first: Seq, last: Seq) -> Result<Places, IndexError> {
         let mut places = Places::default();
         let mut next = self.places_row(shard, first)?.map_or(first, |(key, _)| key);
@@ -329,11 +327,11 @@ enum Change<'a> {
     Dropped(Place),
 }
 
-/// Rows of `places`, taken apart.
+/// Rows of the `places` family, expanded to one entry per frame.
 #[derive(Default)]
 struct Places {
     row_keys: BTreeSet<Seq>,
-    /// Of a checkpoint, the last frame that it stands for.
+    /// Location of each frame and, for a checkpoint, the last seq that it covers.
     frames: BTreeMap<Seq, (Place, Option<Seq>)>,
 }
 

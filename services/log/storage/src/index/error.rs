@@ -1,64 +1,58 @@
-//! What the typed index can answer besides rows.
+//! The error type of the index.
 
 use meridian_types::{Lane, Offset, Seq, ShardId};
 
 use super::keys::Family;
 use super::{KvError, RowError};
 
-/// Why the index did not do what was asked. A refused run has changed nothing.
+/// An error from an index operation. A rejected run changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
-    /// The floor failed.
+    /// The key-value store failed.
     #[error(transparent)]
     Kv(#[from] KvError),
-    /// A row is not one.
+    /// A row cannot be decoded.
     #[error(
         "the index is damaged (a row of {}, key {}: {error}): run `meridian node rebuild-index` to \
          rebuild it from the volume, then restart the node", .family.name(), hex(.key)
     )]
     Row {
-        /// Where it is.
         family: Family,
-        /// Its key.
         key: Vec<u8>,
-        /// What is wrong with it.
         error: RowError,
     },
-    /// Rows without a format: not an index, or its making was tampered with.
+    /// The store has rows but no format marker: it is not an index, or it was tampered with.
     #[error(
         "the index directory contains data that is not a Meridian index (the format version is missing); use \
      an empty directory"
     )]
     NoFormat,
-    /// The index is of a newer version.
+    /// The index was written by a newer version.
     #[error("the index has format {found}, but this release supports up to {known}: run the newer release")]
     NewerFormat {
-        /// What it is.
+        /// The stored format.
         found: u32,
-        /// The newest that this code knows.
+        /// The newest format that this build supports.
         known: u32,
     },
-    /// A run does not go on where the shard stands.
+    /// A frame is not the next one in its shard.
     #[error("shard {shard} must be applied from {expected}, not from {got}: replay from the applied mark")]
     NotNext {
-        /// The shard.
         shard: ShardId,
-        /// The seq after the applied mark, or after the frame before.
+        /// The seq after the applied mark or the previous frame.
         expected: Seq,
-        /// What came.
+        /// The frame's actual seq.
         got: Seq,
     },
-    /// A frame whose chain does not continue the frame before.
+    /// A frame does not continue the previous frame's chain.
     #[error(
         "frame {seq} of shard {shard} does not follow the previously applied frame: the replica must be fenced"
     )]
     Chain {
-        /// The shard.
         shard: ShardId,
-        /// The seq of the frame.
         seq: Seq,
     },
-    /// A frame of another shard in the run.
+    /// The run contains a frame of another shard.
     #[error(
         "found a frame of shard {got} (seq {seq}) in a run of shard {shard}: a run must contain only one shard"
     )]
@@ -67,56 +61,47 @@ pub enum IndexError {
         shard: ShardId,
         /// The shard of the frame.
         got: ShardId,
-        /// The seq of the frame.
         seq: Seq,
     },
-    /// A batch does not begin where its lane ends.
+    /// A batch does not start at its lane's end offset.
     #[error(
         "lane {lane} ends at {end}, but frame {seq} starts at {got}: the log is inconsistent, and the \
          replica must be fenced"
     )]
     LaneGap {
-        /// The lane.
         lane: Lane,
-        /// Its end.
+        /// The lane's end offset.
         end: Offset,
-        /// The base offset that came.
+        /// The batch's base offset.
         got: Offset,
-        /// The frame.
         seq: Seq,
     },
-    /// A lane turns up in a second shard of its origin.
+    /// A lane appears in a second shard of its origin.
     #[error(
         "lane {lane} belongs to shard {home}, but frame {seq} puts it in shard {got}: the replica must be fenced"
     )]
     LaneElsewhere {
-        /// The lane.
         lane: Lane,
-        /// Where its frames were so far.
+        /// The shard that holds the lane's earlier frames.
         home: ShardId,
-        /// Where this one came from.
+        /// The shard of the rejected frame.
         got: ShardId,
-        /// The frame.
         seq: Seq,
     },
-    /// A frame is stored again that is not applied, or is not the one that is.
+    /// A relocated frame is not applied, or differs from the applied frame.
     #[error(
         "cannot update the location of frame {seq} of shard {shard}: the frame differs from the applied frame"
     )]
     NotApplied {
-        /// The shard.
         shard: ShardId,
-        /// The frame.
         seq: Seq,
     },
-    /// A frame of events without any, or past the last offset there is.
+    /// An `Events` frame has no events, or would overflow the offset range.
     #[error("frame {seq} of lane {lane} has an invalid event count ({events}): the replica must be fenced")]
     EventCount {
-        /// The lane.
         lane: Lane,
-        /// The frame.
         seq: Seq,
-        /// How many it says.
+        /// The event count in the frame's header.
         events: u32,
     },
 }

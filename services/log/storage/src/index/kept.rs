@@ -1,7 +1,7 @@
-//! The rows that frames keep ([`crate::kept`]), as a run of frames writes them: each with the frame that wrote it last.
+//! Writes the state rows ([`crate::state_row`]) of applied frames, each tagged with the seq of the frame that last
+//! wrote it.
 //!
-//! In: frames that are applied. Out: rows, and how many bytes of earlier frames are dead by them. Must never drop a row but where a frame has it
-//! forgotten: that it is gone is a row too.
+//! A deletion is stored as a tombstone row. Rows are removed only when a frame purges them.
 
 use std::collections::BTreeMap;
 
@@ -14,26 +14,26 @@ use super::{Batch, Direction, IndexError, KeyRange, KeyValue, RowError};
 use crate::Place;
 use crate::kept::KeptRow;
 
-/// Of the frame that wrote a row, before its value.
+/// Length of the seq that precedes each stored value.
 pub(super) const SEQ_BYTES: usize = 8;
-/// Rows that are looked at in one go where some are forgotten.
+/// Number of rows scanned at a time during a purge.
 const LOOKED_AT: usize = 1024;
 
-/// The rows of a run, by key: the frame that wrote each last, and its value.
+/// The state rows that a run writes, by key, each with its last writer's seq and its value.
 #[derive(Default)]
 pub(super) struct KeptRun {
     rows: BTreeMap<Bytes, (Seq, Bytes)>,
-    /// Bytes of rows that were written over, by frame.
+    /// Bytes of overwritten rows, by the frame that wrote them.
     over: BTreeMap<Seq, u64>,
-    /// Rows of frames up to here are forgotten.
+    /// Rows written by frames up to this seq are purged.
     forgotten: Seq,
 }
 
 impl KeptRun {
-    /// Adds what a frame says. What this version cannot read changes nothing.
+    /// Adds a frame's rows. A payload that this version cannot decode is ignored.
     pub fn add(&mut self, seq: Seq, payload: &Bytes) {
         for row in KeptRow::read(payload).into_iter().flatten() {
-            // No frame can know of later ones.
+            // A frame can purge only the rows of earlier frames.
             self.forgotten = self.forgotten.max(row.forgets().unwrap_or_default().min(seq.prev()));
             let KeptRow { key, value } = row;
             let len = key.len();
@@ -43,7 +43,8 @@ impl KeptRun {
         }
     }
 
-    /// Puts the rows into a batch. How many bytes are dead by them in each file; `places` are the run's own, from its first frame on.
+    /// Adds the rows to `batch` and returns the bytes that became dead in each file. `locations` holds the run's own
+    /// frames, starting at `first`.
     pub fn write(
         self,
         kv: &dyn KeyValue,
@@ -86,7 +87,7 @@ impl KeptRun {
     }
 }
 
-/// Removes the rows of frames up to `through`, but for those that are written anew.
+/// Deletes the rows of frames up to `through`, except for those in `written`.
 fn forget(
     kv: &dyn KeyValue,
     shard: ShardId,
@@ -110,12 +111,12 @@ fn forget(
     }
 }
 
-/// The key of a row.
+/// Returns the store key of a state row.
 pub(super) fn name(shard: ShardId, key: &[u8]) -> Vec<u8> {
     keys::cursor(keys::KEPT_ROWS, &[&keys::shard(shard)[..], key].concat())
 }
 
-/// Which frame wrote a row, and what it says.
+/// Splits a stored value into the writer's seq and the row's value.
 pub(super) fn split<'a>(name: &[u8], value: &'a [u8]) -> Result<(Seq, &'a [u8]), IndexError> {
     let (seq, value) = value.split_first_chunk::<SEQ_BYTES>().ok_or_else(|| IndexError::Row {
         family: Family::Cursors,

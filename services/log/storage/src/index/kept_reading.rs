@@ -1,4 +1,4 @@
-//! Reads the rows that frames keep ([`crate::kept`]).
+//! Queries the state rows ([`crate::state_row`]) in the index.
 
 use bytes::Bytes;
 use meridian_types::ShardId;
@@ -10,11 +10,11 @@ use crate::Frame;
 use crate::kept::KeptRow;
 
 impl Index {
-    /// The rows of a shard whose keys begin with `prefix`, in their order: those behind `after` where it is given, up to `limit`. What is gone is
-    /// among them.
+    /// Returns up to `limit` rows of a shard whose keys start with `prefix`, in key order, starting after `after`.
+    /// Includes tombstones.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn kept(
         &self,
         shard: ShardId,
@@ -24,7 +24,7 @@ impl Index {
     ) -> Result<Vec<KeptRow>, IndexError> {
         let (all, own) = (name(shard, prefix), name(shard, &[]).len());
         let range = match after {
-            // The least key that is greater.
+            // Appending a zero byte gives the smallest key after `after`.
             Some(after) => KeyRange::prefix_from(&all, &[&name(shard, after)[..], &[0]].concat()),
             None => KeyRange::prefix(&all),
         };
@@ -36,7 +36,7 @@ impl Index {
         pairs.into_iter().map(row).collect()
     }
 
-    /// Whether a row still stands that a frame wrote. What this version cannot read may be one.
+    /// Returns whether any row written by `frame` is still current. An undecodable payload counts as live.
     pub(crate) fn keeps(&self, frame: &Frame) -> Result<bool, IndexError> {
         let shard = frame.header.shard_id();
         let Some(rows) = KeptRow::read(&frame.payload) else { return Ok(true) };

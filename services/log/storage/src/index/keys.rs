@@ -1,42 +1,53 @@
-//! The key catalogue: every row of the index, on one screen.
+//! Defines the key and value layout of every row in the index.
 //!
-//! Keys are big-endian and of fixed width (but for cursors), so that they sort as the numbers in them do. Values are
-//! little-endian; `v` is a version byte ([`rows`](super::rows) has the codecs).
+//! Keys are big-endian and, except for cursors, of fixed width, so they sort numerically. Values are little-endian; `v`
+//! is a version byte. The codecs are in [`rows`](super::rows).
 //!
 //! ```text
-//! shard = origin u32 ‖ number u16                    6 bytes      origin = region u16 ‖ incarnation u16
-//! lane  = stream u64 ‖ partition u32 ‖ origin u32   16 bytes      place  = file u64 ‖ at u64 ‖ len u32
+//! shard    = origin u32 ‖ number u16                    6 bytes
+//! lane     = stream u64 ‖ partition u32 ‖ origin u32   16 bytes
+//! origin   = region u16 ‖ incarnation u16
+//! location = file u64 ‖ offset u64 ‖ len u32
 //!
-//! family     key                        value
-//! default    "format"                   format u32
-//! places     shard ‖ first seq u64      v ‖ count u16 ‖ count × place, or v 3 ‖ last seq u64 ‖ place of a checkpoint
-//! offsets    lane ‖ base offset u64     v ‖ shard number u16 ‖ count u16 ‖ count × (events u32 ‖ seq u64 ‖ place)
-//! times      lane ‖ timestamp u64       v ‖ base offset u64
-//! lanes      lane                       v ‖ shard number u16 ‖ tenant u32 ‖ start u64 ‖ end u64 ‖ last hlc u64
-//!                                         ‖ last timestamp u64 ‖ max timestamp u64 ‖ bytes u64 ‖ events u64
-//!                                         ‖ dropped bytes u64, if there are any
-//! producers  lane ‖ producer id u64     v ‖ epoch i16 ‖ count u8 ‖ count × (first sequence i32 ‖ last sequence i32
-//!                                         ‖ base offset u64 ‖ seq u64 ‖ hlc u64), oldest first
-//! cursors    kind u8 ‖ name             what the owner put there; of kind 2 the name is shard ‖ the key of a row that a frame keeps
-//!                                         ([`crate::KeptRow`]), and the value seq u64 of that frame ‖ the row's
-//!            6 ‖ lane                   v ‖ count u32 ‖ count × open transaction (producer u64 ‖ epoch i16 ‖ first offset u64 ‖ hlc u64)
-//!                                         ‖ count u8 ‖ count × last marker (producer u64 ‖ number i32)
-//!            7 ‖ lane ‖ offset u64      v ‖ first offset u64 ‖ stable offset u64 ‖ unknown u8, of a transaction that ended at that
-//!            ‖ producer id u64            offset and was not committed
-//! usage      tenant u32 ‖ stream u64    v ‖ events u64 ‖ bytes u64
+//! family     key                      value
+//! default    "format"                 format u32
+//! places     shard ‖ first seq u64    v ‖ count u16 ‖ count × location, or
+//!                                     v 3 ‖ last seq u64 ‖ checkpoint location
+//! offsets    lane ‖ base offset u64   v ‖ shard number u16 ‖ count u16
+//!                                     ‖ count × (events u32 ‖ seq u64 ‖ location)
+//! times      lane ‖ timestamp u64     v ‖ base offset u64
+//! lanes      lane                     v ‖ shard number u16 ‖ tenant u32 ‖ start u64 ‖ end u64
+//!                                     ‖ last hlc u64 ‖ last timestamp u64 ‖ max timestamp u64
+//!                                     ‖ bytes u64 ‖ events u64 ‖ dropped bytes u64 (if not 0)
+//! producers  lane ‖ producer id u64   v ‖ epoch i16 ‖ count u8 ‖ count × (first sequence i32
+//!                                     ‖ last sequence i32 ‖ base offset u64 ‖ seq u64
+//!                                     ‖ hlc u64), oldest first
+//! cursors    kind u8 ‖ name           defined by the owner
+//!            2 ‖ shard ‖ row key      writer's seq u64 ‖ value of the state row
+//!            6 ‖ lane                 v ‖ count u32 ‖ count × open transaction (producer u64
+//!                                     ‖ epoch i16 ‖ first offset u64 ‖ hlc u64) ‖ count u8
+//!                                     ‖ count × recent marker (producer u64 ‖ number i32)
+//!            7 ‖ lane ‖ offset u64    v ‖ first offset u64 ‖ stable offset u64 ‖ unknown u8, for
+//!            ‖ producer id u64        a transaction that ended uncommitted at that offset
+//! usage      tenant u32 ‖ stream u64  v ‖ events u64 ‖ bytes u64
 //!            ‖ shard
-//! marks      shard                      v ‖ seq u64 ‖ log epoch u32 ‖ hlc u64 ‖ chain 16 bytes
+//! marks      shard                    v ‖ seq u64 ‖ log epoch u32 ‖ hlc u64 ‖ chain 16 bytes
 //! ```
 //!
-//! - A row of `places` is for frames that follow each other in a shard and were applied at once, one of `offsets` for those of
-//!   them that hold events of one lane. Which frames share a row is no matter, and differs after a crash. In format 1 each had a
-//!   row of its own (version 1: a place; events u32 ‖ shard number u16 ‖ seq u64 ‖ place); such rows are read, and stay.
-//! - A checkpoint ([`crate::checkpoint`]) has a row of its own. With the first frame that is dropped, or that keeps rows, the format
-//!   becomes 3; with the first of a transaction 4.
-//! - `times` has a row only for a batch whose highest timestamp exceeds those of all batches before it in the lane. The
-//!   first batch that reaches a time is always such a batch, so the first row at or after the time names it.
-//! - `usage` is kept by shard, so that shards are applied side by side without a common row; it is summed when read.
-//! - A lane's origin is its shard's, so its row and its offsets hold the shard's number only.
+//! A `places` row covers consecutive frames of a shard that were applied together; an `offsets` row covers those of
+//! them that belong to one lane. The grouping has no meaning and may differ after a crash. Format 1 had one row per
+//! frame (version 1: a location; events u32 ‖ shard number u16 ‖ seq u64 ‖ location). Such rows are still read and are
+//! not rewritten.
+//!
+//! A checkpoint ([`crate::checkpoint`]) has its own row. The format becomes 3 with the first dropped frame or state
+//! row, and 4 with the first transactional frame.
+//!
+//! `times` has a row only for a batch that raises the lane's maximum timestamp. The first batch to reach a given time
+//! is always such a batch, so the first row at or after that time identifies it.
+//!
+//! `usage` is stored per shard, so that shards apply concurrently without sharing a row. Reads sum the rows.
+//!
+//! A lane has the same origin as its shard, so its rows store only the shard number.
 
 use meridian_types::{
     Lane, Offset, Origin, Partition, ProducerId, Seq, ShardId, ShardNo, StreamId, TenantId, Timestamp,
@@ -44,25 +55,25 @@ use meridian_types::{
 
 use super::row_error::RowError;
 
-/// The newest format that this code knows. A higher one is refused before anything is written.
+/// The newest format that this build supports. A higher one is rejected before any write.
 pub const FORMAT: u32 = 4;
 
-/// The format of an index that has dropped frames, or has rows that frames keep, and knows of no transaction.
+/// Format of an index with dropped frames or state rows, but no transactions.
 pub const DROPPING_FORMAT: u32 = 3;
 
-/// The format of an index that has dropped nothing yet, and has no rows that frames keep: the version before reads it.
+/// Format of an index without dropped frames or state rows. The previous release can read it.
 pub const WHOLE_FORMAT: u32 = 2;
 
-/// The kind of the cursors that are rows which frames keep.
+/// Cursor kind for state rows.
 pub const KEPT_ROWS: u8 = 2;
 
-/// The kind of the cursors that say what lies dead in a file of the volume.
+/// Cursor kind for the dead-byte count of a volume file.
 pub const DEAD_FILES: u8 = 4;
 
-/// The kind of the cursors that say which transactions are open in a lane.
+/// Cursor kind for a lane's open transactions.
 pub const OPEN_TRANSACTIONS: u8 = 6;
 
-/// The kind of those that tell of a transaction that was not committed.
+/// Cursor kind for a transaction that ended without a commit.
 pub const ABORTED_TRANSACTIONS: u8 = 7;
 
 /// The key of the format, in [`Family::Default`].
@@ -76,17 +87,16 @@ pub const LANE_BYTES: usize = 16;
 
 macro_rules! families {
     ($($(#[$doc:meta])* $variant:ident = $name:literal),+ $(,)?) => {
-        /// The column families of the catalogue.
+        /// The column families of the index.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Family {
             $($(#[$doc])* $variant),+
         }
 
         impl Family {
-            /// All of them.
             pub const ALL: &'static [Self] = &[$(Self::$variant),+];
 
-            /// Its name on disk.
+            /// Returns the family's on-disk name.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$variant => $name),+
@@ -97,28 +107,28 @@ macro_rules! families {
 }
 
 families! {
-    /// The format. (RocksDB demands a family of this name.)
+    /// Holds the format number. RocksDB requires a family with this name.
     Default = "default",
-    /// Where each frame lies.
+    /// Frame locations by seq.
     Places = "places",
-    /// Which frame holds an offset.
+    /// Frames by lane offset.
     Offsets = "offsets",
-    /// Which batch reached a time first.
+    /// The first batch to reach each timestamp.
     Times = "times",
-    /// What each lane adds up to.
+    /// Offsets and totals of each lane.
     Lanes = "lanes",
     /// The last batches of each producer.
     Producers = "producers",
-    /// Positions that mirrors and groups keep.
+    /// Stored positions of mirrors and consumer groups.
     Cursors = "cursors",
-    /// What tenants have stored.
+    /// Stored events and bytes per tenant and stream.
     Usage = "usage",
-    /// How far each shard is applied.
+    /// The applied mark of each shard.
     Marks = "marks",
 }
 
 impl Family {
-    /// How many bytes at the start of its keys say whose row it is. Rows of one owner are written in the order of their keys.
+    /// Returns the length of the key prefix that identifies a row's owner. Rows of one owner are written in key order.
     pub const fn prefix_bytes(self) -> usize {
         match self {
             Self::Places | Self::Marks => SHARD_BYTES,
@@ -128,7 +138,7 @@ impl Family {
     }
 }
 
-/// `shard`: in `marks`, and the prefix of the shard's places.
+/// Encodes a `marks` key, which is also the prefix of the shard's `places` keys.
 pub fn shard(shard: ShardId) -> [u8; SHARD_BYTES] {
     let mut key = [0; SHARD_BYTES];
     key[..4].copy_from_slice(&shard.origin.to_u32().to_be_bytes());
@@ -136,7 +146,7 @@ pub fn shard(shard: ShardId) -> [u8; SHARD_BYTES] {
     key
 }
 
-/// `shard ‖ seq`: in `places`.
+/// Encodes a `places` key: `shard ‖ seq`.
 pub fn place(id: ShardId, seq: Seq) -> [u8; SHARD_BYTES + 8] {
     let mut key = [0; SHARD_BYTES + 8];
     key[..SHARD_BYTES].copy_from_slice(&shard(id));
@@ -144,7 +154,7 @@ pub fn place(id: ShardId, seq: Seq) -> [u8; SHARD_BYTES + 8] {
     key
 }
 
-/// `lane`: in `lanes`, and the prefix of the lane's rows elsewhere.
+/// Encodes a `lanes` key, which is also the prefix of the lane's keys in other families.
 pub fn lane(lane: Lane) -> [u8; LANE_BYTES] {
     let mut key = [0; LANE_BYTES];
     key[..8].copy_from_slice(&lane.stream.0.to_be_bytes());
@@ -153,27 +163,27 @@ pub fn lane(lane: Lane) -> [u8; LANE_BYTES] {
     key
 }
 
-/// `stream`: the prefix of the lanes of a stream.
+/// Encodes the key prefix of all lanes of a stream.
 pub fn stream(stream: StreamId) -> [u8; 8] {
     stream.0.to_be_bytes()
 }
 
-/// `lane ‖ base offset`: in `offsets`.
+/// Encodes an `offsets` key: `lane ‖ base offset`.
 pub fn offset(lane: Lane, base_offset: Offset) -> [u8; LANE_BYTES + 8] {
     under_lane(lane, base_offset.0)
 }
 
-/// `lane ‖ timestamp`: in `times`.
+/// Encodes a `times` key: `lane ‖ timestamp`.
 pub fn time(lane: Lane, timestamp: Timestamp) -> [u8; LANE_BYTES + 8] {
     under_lane(lane, timestamp.0)
 }
 
-/// `lane ‖ producer id`: in `producers`. Ids of idempotent producers are not negative, so they sort as they are.
+/// Encodes a `producers` key: `lane ‖ producer id`. Idempotent producer ids are never negative, so they sort correctly.
 pub fn producer(lane: Lane, id: ProducerId) -> [u8; LANE_BYTES + 8] {
     under_lane(lane, id.0.cast_unsigned())
 }
 
-/// `tenant ‖ stream`: the prefix of a stream's usage.
+/// Encodes the prefix of a stream's `usage` keys: `tenant ‖ stream`.
 pub fn usage_of(tenant: TenantId, stream: StreamId) -> [u8; 12] {
     let mut key = [0; 12];
     key[..4].copy_from_slice(&tenant.0.to_be_bytes());
@@ -181,7 +191,7 @@ pub fn usage_of(tenant: TenantId, stream: StreamId) -> [u8; 12] {
     key
 }
 
-/// `tenant ‖ stream ‖ shard`: in `usage`.
+/// Encodes a `usage` key: `tenant ‖ stream ‖ shard`.
 pub fn usage(tenant: TenantId, stream: StreamId, id: ShardId) -> [u8; 12 + SHARD_BYTES] {
     let mut key = [0; 12 + SHARD_BYTES];
     key[..12].copy_from_slice(&usage_of(tenant, stream));
@@ -189,7 +199,7 @@ pub fn usage(tenant: TenantId, stream: StreamId, id: ShardId) -> [u8; 12 + SHARD
     key
 }
 
-/// `kind ‖ name`: in `cursors`.
+/// Encodes a `cursors` key: `kind ‖ name`.
 pub fn cursor(kind: u8, name: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + name.len());
     key.push(kind);
@@ -197,29 +207,28 @@ pub fn cursor(kind: u8, name: &[u8]) -> Vec<u8> {
     key
 }
 
-/// `6 ‖ lane`: in `cursors`.
+/// Encodes the `cursors` key of a lane's open transactions: `6 ‖ lane`.
 pub fn open_transactions(of: Lane) -> Vec<u8> {
     cursor(OPEN_TRANSACTIONS, &lane(of))
 }
 
-/// `7 ‖ lane`: the prefix of a lane's aborted transactions.
+/// Encodes the key prefix of a lane's aborted transactions: `7 ‖ lane`.
 pub fn aborted_in(of: Lane) -> Vec<u8> {
     cursor(ABORTED_TRANSACTIONS, &lane(of))
 }
 
-/// `7 ‖ lane ‖ offset ‖ producer id`: in `cursors`.
+/// Encodes the `cursors` key of an aborted transaction: `7 ‖ lane ‖ offset ‖ producer id`.
 pub fn aborted(of: Lane, end: Offset, id: ProducerId) -> Vec<u8> {
     [&aborted_in(of)[..], &end.0.to_be_bytes(), &id.0.to_be_bytes()].concat()
 }
 
-/// Reads the offset and the producer of that.
+/// Parses the end offset and producer from an aborted transaction's key.
 pub fn parse_aborted(key: &[u8]) -> Result<(Offset, ProducerId), RowError> {
     let (end, id) =
         key.get(1 + LANE_BYTES..).and_then(|rest| rest.split_at_checked(8)).ok_or(RowError::Key)?;
     Ok((Offset(parse_u64(end)?), ProducerId(parse_u64(id)?.cast_signed())))
 }
 
-/// Reads `shard`.
 pub fn parse_shard(key: &[u8]) -> Result<ShardId, RowError> {
     let key: &[u8; SHARD_BYTES] = key.try_into().map_err(|_| RowError::Key)?;
     let [a, b, c, d, e, f] = *key;
@@ -227,13 +236,12 @@ pub fn parse_shard(key: &[u8]) -> Result<ShardId, RowError> {
     Ok(ShardId { origin, no: ShardNo(u16::from_be_bytes([e, f])) })
 }
 
-/// Reads `shard ‖ seq`.
+/// Parses a `shard ‖ seq` key.
 pub fn parse_place(key: &[u8]) -> Result<(ShardId, Seq), RowError> {
     let (id, seq) = key.split_at_checked(SHARD_BYTES).ok_or(RowError::Key)?;
     Ok((parse_shard(id)?, Seq(parse_u64(seq)?)))
 }
 
-/// Reads `lane`.
 pub fn parse_lane(key: &[u8]) -> Result<Lane, RowError> {
     let (stream, rest) = key.split_first_chunk::<8>().ok_or(RowError::Key)?;
     let (partition, origin) = rest.split_first_chunk::<4>().ok_or(RowError::Key)?;
@@ -245,29 +253,28 @@ pub fn parse_lane(key: &[u8]) -> Result<Lane, RowError> {
     })
 }
 
-/// Reads `lane ‖ a number`: a base offset, a timestamp or a producer's id.
+/// Parses a `lane ‖ number` key, where the number is a base offset, timestamp or producer id.
 pub fn parse_under_lane(key: &[u8]) -> Result<(Lane, u64), RowError> {
     let (lane, number) = key.split_at_checked(LANE_BYTES).ok_or(RowError::Key)?;
     Ok((parse_lane(lane)?, parse_u64(number)?))
 }
 
-/// What the value under [`FORMAT_KEY`] says.
+/// Classifies the value stored under [`FORMAT_KEY`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoredFormat {
-    /// Nothing: the index is new.
+    /// No value is stored: the index is new.
     Absent,
-    /// One that this code writes.
+    /// A format that this build writes.
     Current,
-    /// An older one, which it reads.
+    /// An older format that this build can read.
     Older,
-    /// One of a newer version.
+    /// A format from a newer version.
     Newer(u32),
-    /// Not a format.
+    /// The value is not a valid format number.
     Garbled,
 }
 
 impl StoredFormat {
-    /// Reads the value.
     pub fn of(value: Option<&[u8]>) -> Self {
         let Some(value) = value else { return Self::Absent };
         match value.try_into().map(u32::from_le_bytes) {
@@ -311,7 +318,7 @@ mod tests {
         key.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// What is on disks already. A key that changes here needs a new format and a way to read the old one.
+    /// Pins the on-disk key encoding. Changing a key requires a new format and a reader for the old one.
     #[test]
     fn golden_keys() {
         let names: Vec<&str> = Family::ALL.iter().map(|family| family.name()).collect();

@@ -1,4 +1,4 @@
-//! The floor under the index: ordered bytes in column families.
+//! Defines the ordered key-value store, with column families, that backs the index.
 
 use std::fmt;
 
@@ -7,19 +7,18 @@ use super::keys::Family;
 /// A key and its value.
 pub type Pair = (Vec<u8>, Vec<u8>);
 
-/// Ordered keys in column families, written in atomic batches.
+/// An ordered key-value store with column families and atomic batches.
 ///
-/// A batch that [`write`](Self::write) took is seen by every later read, whole. It outlives a crash once a
-/// [`flush`](Self::flush) that began after it has returned; an implementation may make batches durable sooner, but only
-/// ever a prefix of the batches in the order they were written, over all families at once.
+/// After [`write`](Self::write) returns, every read sees the whole batch. The batch survives a crash once a later
+/// [`flush`](Self::flush) has returned. An implementation may persist batches sooner, but only as a prefix of the write
+/// order, across all families.
 pub trait KeyValue: Send + Sync + 'static {
-    /// Writes all changes of the batch or none; of two changes to one key the later one holds.
+    /// Applies the batch atomically. If a key is changed twice, the later change wins.
     fn write(&self, batch: Batch) -> Result<(), KvError>;
 
-    /// The value of a key.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, KvError>;
 
-    /// Up to `limit` pairs of the range, of one moment: rising from its start, or falling from its end.
+    /// Returns up to `limit` pairs in `range` from a consistent snapshot, in the given direction.
     fn scan(
         &self,
         family: Family,
@@ -28,16 +27,16 @@ pub trait KeyValue: Send + Sync + 'static {
         limit: usize,
     ) -> Result<Vec<Pair>, KvError>;
 
-    /// Makes all that was written durable, over all families at once, and waits for it.
+    /// Makes all writes durable, atomically across families, and blocks until done.
     fn flush(&self) -> Result<(), KvError>;
 }
 
-/// Which way a scan goes.
+/// The key order of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// Rising keys, from the start of the range.
+    /// Ascending, from the start of the range.
     Forward,
-    /// Falling keys, from the end of the range.
+    /// Descending, from the end of the range.
     Reverse,
 }
 
@@ -46,18 +45,13 @@ pub enum Direction {
 pub enum Change {
     /// Sets a key.
     Put {
-        /// Where.
         family: Family,
-        /// The key.
         key: Vec<u8>,
-        /// Its new value.
         value: Vec<u8>,
     },
-    /// Removes a key, if it is there.
+    /// Removes a key if it exists.
     Delete {
-        /// Where.
         family: Family,
-        /// The key.
         key: Vec<u8>,
     },
 }
@@ -65,7 +59,7 @@ pub enum Change {
 /// Changes that are written together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// In the order in which they take effect.
+    /// The changes, in the order in which they apply.
     pub changes: Vec<Change>,
 }
 
@@ -75,23 +69,22 @@ impl Batch {
         self.changes.push(Change::Put { family, key: key.into(), value: value.into() });
     }
 
-    /// Removes a key, if it is there.
+    /// Removes a key if it exists.
     pub fn delete(&mut self, family: Family, key: impl Into<Vec<u8>>) {
         self.changes.push(Change::Delete { family, key: key.into() });
     }
 }
 
-/// Keys from `from` on, and before `to` where there is one.
+/// A half-open range of keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRange {
-    /// The first key that is in the range.
+    /// Inclusive lower bound.
     pub from: Vec<u8>,
-    /// The first key behind the range. None: up to the last key of the family.
+    /// Exclusive upper bound; `None` if unbounded.
     pub to: Option<Vec<u8>>,
 }
 
 impl KeyRange {
-    /// Every key.
     pub fn all() -> Self {
         Self::default()
     }
@@ -101,25 +94,25 @@ impl KeyRange {
         Self { from: prefix.to_vec(), to: after_prefix(prefix) }
     }
 
-    /// The keys that begin with `prefix`, from `key` on.
+    /// Returns the keys that start with `prefix`, from `key` onwards.
     pub fn prefix_from(prefix: &[u8], key: &[u8]) -> Self {
         Self { from: key.to_vec(), to: after_prefix(prefix) }
     }
 
-    /// The keys that begin with `prefix`, up to `key` and with it.
+    /// Returns the keys that start with `prefix`, up to and including `key`.
     pub fn prefix_through(prefix: &[u8], key: &[u8]) -> Self {
         let mut to = key.to_vec();
         to.push(0);
         Self { from: prefix.to_vec(), to: Some(to) }
     }
 
-    /// Whether no key can be in it. (`BTreeMap::range` panics on such a range, RocksDB's bounds must not cross.)
+    /// Returns whether the range can hold no key. `BTreeMap::range` panics on crossed bounds, and RocksDB forbids them.
     pub(super) fn is_empty(&self) -> bool {
         self.to.as_ref().is_some_and(|to| *to <= self.from)
     }
 }
 
-/// The first key that is behind all keys with the prefix; none, if they reach to the end.
+/// Returns the smallest key above all keys with `prefix`, or `None` if there is none.
 fn after_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|&byte| byte != 0xff)?;
     let mut after = prefix[..=last].to_vec();
@@ -127,15 +120,14 @@ fn after_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
     Some(after)
 }
 
-/// Why the floor did not do what was asked.
+/// An error from the key-value store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KvError {
-    /// Another process has it open.
+    /// Another process has the store open.
     #[error(
         "the index in {folder} is in use by another process: stop that process, or use another data directory"
     )]
     InUse {
-        /// The folder of the index.
         folder: String,
     },
     /// Written by a newer version. Nothing was changed.
@@ -144,42 +136,35 @@ pub enum KvError {
          newer release; nothing was changed"
     )]
     NewerFormat {
-        /// The folder of the index.
         folder: String,
-        /// What it is.
+        /// The stored format.
         found: u32,
-        /// The newest that this code knows.
+        /// The newest format that this build supports.
         known: u32,
     },
-    /// What is on the disk is not what was written.
+    /// The stored data is corrupt.
     #[error(
         "the index is damaged ({detail}): run `meridian node rebuild-index` to rebuild it from the \
          volume, then restart the node"
     )]
     Damaged {
-        /// What was found.
         detail: String,
     },
-    /// The disk or RocksDB failed; what was asked may have been done or not.
+    /// The disk or RocksDB failed. The operation may or may not have taken effect.
     #[error("the index cannot {operation}: {detail}")]
     Failed {
-        /// What was being done.
         operation: Operation,
-        /// What the library said.
+        /// The underlying error message.
         detail: String,
     },
 }
 
-/// What the floor was doing when it failed.
+/// The store operation that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Opening.
     Open,
-    /// Writing a batch.
     Write,
-    /// Reading.
     Read,
-    /// Making durable.
     Flush,
 }
 

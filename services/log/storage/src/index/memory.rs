@@ -1,4 +1,4 @@
-//! The twin in memory, for simulations and tests.
+//! An in-memory [`KeyValue`] store for simulations and tests.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use super::keys::Family;
 use super::{Batch, Change, Direction, KeyRange, KeyValue, KvError, Pair};
 
-/// A [`KeyValue`] that loses in a [`crash`](Self::crash) exactly what was written after the last flush.
+/// An in-memory [`KeyValue`] store whose [`crash`](Self::crash) loses exactly the writes since the last flush.
 #[derive(Debug, Default)]
 pub struct MemoryKeyValue(Mutex<State>);
 
@@ -18,17 +18,16 @@ type Rows = BTreeMap<Family, BTreeMap<Vec<u8>, Vec<u8>>>;
 struct State {
     live: Rows,
     durable: Rows,
-    /// What leads from `durable` to `live`, so that a flush costs what was written and not what is there.
+    /// Changes from `durable` to `live`, so that a flush takes time proportional to the writes, not to the store size.
     since: Vec<Change>,
 }
 
 impl MemoryKeyValue {
-    /// An empty one.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The process ends without a word: back to the last flush, over all families at once.
+    /// Simulates a crash by rolling all families back to the last flush.
     pub fn crash(&self) {
         let mut state = self.0.lock();
         state.since.clear();

@@ -1,13 +1,14 @@
-//! The index: where each frame lies, and what the frames so far add up to.
+//! The index: maps seqs, offsets and times to frame locations, and holds lane, producer and usage state.
 //!
-//! Flows in: runs of committed and flushed frames of one shard, in the order of their seqs. Flows out: places of frames
-//! by seq, offset and time, the state of lanes and producers, usage, and each shard's applied mark. All effects of a run
-//! and the mark are one atomic batch, so the mark always says exactly what the rows hold. The index is derived from the
-//! volume: it has no log of its own, a crash takes it back to its last flush, and the shard replays from the mark found
-//! there. It must never read a clock, the catalog or the payload of events, and never hold a place of a frame that is not flushed.
+//! It is fed runs of committed, flushed frames of one shard in seq order. The effects of a run and the shard's applied
+//! mark are written in one atomic batch, so the mark always matches the rows.
 //!
-//! [`keys`] is the on-disk format on one screen. [`KeyValue`] is the floor it stands on: [`RocksKeyValue`] in a node,
-//! [`MemoryKeyValue`] in simulations; one conformance suite is run by both.
+//! The index is derived from the volume and has no log of its own: a crash rolls it back to its last flush, and each
+//! shard replays from its mark. It never reads a clock, the catalog or event payloads, and never points to an unflushed
+//! frame.
+//!
+//! [`keys`] describes the on-disk format. [`KeyValue`] is the underlying store: [`RocksKeyValue`] in a node and
+//! [`MemoryKeyValue`] in simulations. Both run the same conformance suite.
 
 mod apply;
 mod changes;

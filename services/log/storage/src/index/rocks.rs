@@ -1,9 +1,8 @@
-//! The floor on RocksDB.
+//! Implements [`KeyValue`] on RocksDB.
 //!
-//! RocksDB's own write-ahead log is off: the volume is the log. Atomic flush is on, so that what reaches the disk is a
-//! prefix of the batches over all families, and neither an explicit nor a background flush can part a mark from its rows.
-//! Closing does not flush: only [`flush`](KeyValue::flush) makes durable on purpose, and a clean end without it is no
-//! different from a crash.
+//! The write-ahead log is disabled, because the volume is the log. Atomic flush is enabled, so the disk always holds a
+//! prefix of the batches across all families and no flush separates a mark from its rows. Closing does not flush:
+//! without [`flush`](KeyValue::flush), a clean shutdown is the same as a crash.
 
 use std::path::Path;
 
@@ -22,16 +21,16 @@ use super::{Batch, Change, Direction, KeyRange, KeyValue, KvError, Pair};
 use crate::disk::FolderMoved;
 use crate::priority::NICE;
 
-/// What an index may use of the machine. Together with a few hundred KiB for each open file this bounds its memory.
+/// Resource limits of the index. Together with a few hundred KiB per open file, they bound its memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RocksConfig {
-    /// Bytes for blocks, their indexes and filters that were read.
+    /// Size of the cache for data, index and filter blocks.
     pub block_cache_bytes: usize,
-    /// Bytes for what was written and is not flushed yet; reached, RocksDB flushes by itself.
+    /// Memory for unflushed writes. RocksDB flushes automatically at this limit.
     pub memtable_bytes: usize,
     /// Threads for flushes and compactions.
     pub background_jobs: u16,
-    /// Files held open.
+    /// Maximum number of open files.
     pub open_files: u16,
 }
 
@@ -42,16 +41,14 @@ impl Default for RocksConfig {
     }
 }
 
-/// A [`KeyValue`] in a folder.
+/// A [`KeyValue`] store backed by a RocksDB directory.
 pub struct RocksKeyValue {
     db: DB,
-    /// Whether compactions run.
     compacts: Mutex<bool>,
 }
 
 impl RocksKeyValue {
-    /// Opens the folder, and makes it where there is none. A folder of a newer format is refused before anything in it
-    /// is changed.
+    /// Opens or creates the store in `dir`. A newer format is rejected before anything is changed.
     pub fn open(folder: &Path, config: &RocksConfig) -> Result<Self, KvError> {
         refuse_newer(folder)?;
         let opening = |error| failed(Operation::Open, folder, error);
@@ -78,8 +75,7 @@ impl RocksKeyValue {
         Ok(Self { db, compacts: Mutex::new(compacts) })
     }
 
-    /// Opens a folder to read it, which may be a running process's: what that has flushed is there. Nothing in it is changed, and every
-    /// write fails.
+    /// Opens the flushed state of a store that a running process may be using. Changes nothing, and all writes fail.
     pub fn open_read_only(folder: &Path) -> Result<Self, KvError> {
         refuse_newer(folder)?;
         let mut options = Options::default();
@@ -90,7 +86,8 @@ impl RocksKeyValue {
         Ok(Self { db, compacts: Mutex::new(false) })
     }
 
-    /// Holds compactions back while the disk has no room for the largest: one that met its end would leave an index that takes nothing.
+    /// Pauses compactions while the disk cannot fit the largest one. A compaction that fills the disk would make the
+    /// index reject all writes.
     fn mind_the_disk(&self) {
         let mut compacts = self.compacts.lock();
         let may = has_room_to_compact(self.db.path(), *compacts);
@@ -170,7 +167,7 @@ impl KeyValue for RocksKeyValue {
                 Direction::Reverse => rows.prev(),
             }
         }
-        // An iterator that hit a damaged block ends as one that hit the end does; only its status tells them apart.
+        // A corrupt block ends the iterator just as the end of the range does; only the status distinguishes them.
         rows.status().map_err(|error| self.failed(Operation::Read, error))?;
         Ok(found)
     }
@@ -187,17 +184,18 @@ impl KeyValue for RocksKeyValue {
     }
 }
 
-/// No compaction writes more than this, as RocksDB bounds them; nor more than there is.
+/// RocksDB's upper bound on the output of one compaction.
 const COMPACTED_MOST: u64 = 1600 << 20;
-/// What the volume may take until the disk is looked at again.
+/// Disk space that the volume may consume before the next check.
 const TAKEN_MEANWHILE: u64 = 512 << 20;
 
-/// Whether the largest compaction that there can be fits on the disk. Where they were held back, with a quarter to spare.
+/// Returns whether the largest possible compaction fits on the disk. Resuming paused compactions requires 25% more
+/// space.
 fn has_room_to_compact(folder: &Path, did: bool) -> bool {
     let tables = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let tables = tables.filter(|entry| entry.path().extension().is_some_and(|extension| extension == "sst"));
     let bytes: u64 = tables.filter_map(|table| Some(table.metadata().ok()?.len())).sum();
-    // A folder that is not there yet has nothing to compact.
+    // A directory that does not exist yet has nothing to compact.
     statvfs(folder).map_or(true, |disk| {
         may_compact(disk.blocks_available().saturating_mul(disk.fragment_size()), bytes, did)
     })
@@ -208,13 +206,13 @@ fn may_compact(available: u64, index_bytes: u64, did: bool) -> bool {
     available >= if did { needed } else { needed + needed / 4 }
 }
 
-/// Reads the format without opening for writing, which would make files.
+/// Rejects a newer or invalid format. Opens the store read-only, since a writable open would create files.
 fn refuse_newer(folder: &Path) -> Result<(), KvError> {
     // RocksDB names its current manifest in this file, from the first open on.
     if !folder.join("CURRENT").exists() {
         return Ok(());
     }
-    // Opening would not end where a record is damaged in this way.
+    // RocksDB would hang on opening a log with this kind of corrupt record.
     let endless = endless_rocks_log(folder)
         .map_err(|error| KvError::Failed { operation: Operation::Open, detail: error.to_string() })?;
     if let Some(log) = endless {
@@ -233,12 +231,13 @@ fn refuse_newer(folder: &Path) -> Result<(), KvError> {
     }
 }
 
-/// The names of RocksDB's threads for compactions.
 const COMPACTING: &str = "rocksdb:low";
 
-/// Lets compactions go behind what somebody waits for. Not as far behind as RocksDB's own setting would, which is as far as the system has it:
-/// where they never came to run, writes would wait for them in the end. Flushes, for which writes wait sooner, stay where they are. The
-/// threads are the process's, for all its databases, and are there once one is open. Where this fails they share the cores evenly.
+/// Lowers the priority of the compaction threads below that of latency-sensitive work.
+///
+/// RocksDB's own setting uses the lowest priority, which could starve compactions and eventually stall writes. Flush
+/// threads keep their priority, because writes wait for them sooner. The threads are process-wide and exist once a
+/// database is open. On failure they keep normal priority.
 fn step_back_with_compactions() {
     let Ok(threads) = std::fs::read_dir("/proc/self/task") else { return };
     for thread in threads.flatten() {
@@ -246,14 +245,14 @@ fn step_back_with_compactions() {
         let id = thread.file_name().to_str().and_then(|id| id.parse().ok());
         let (Ok(name), Some(id)) = (name, id.and_then(Pid::from_raw)) else { continue };
         if name.trim_end() == COMPACTING {
-            // Threads have priorities of their own on Linux.
+            // On Linux, priorities are per thread.
             let _ = setpriority_process(Some(id), NICE);
         }
     }
 }
 
 fn database_options(config: &RocksConfig, memory: &WriteBufferManager) -> Result<Options, rocksdb::Error> {
-    // This one has no setter in the bindings; see the module's first lines for the reason.
+    // The bindings have no setter for this option. The module documentation explains why it is set.
     let mut options = Options::default().get_options_from_string("avoid_flush_during_shutdown=true")?;
     options.create_if_missing(true);
     options.create_missing_column_families(true);
@@ -277,13 +276,13 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Result
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_bloom_filter(10.0, false);
-    // Rows of a shard or a lane come in the order of their keys, so each goes behind the one before it: its place in the
-    // memtable is not searched for anew. This one has no setter either.
+    // Rows of a shard or lane arrive in key order, so an insert hint avoids a memtable search for each. The bindings
+    // have no setter for this option.
     let hint = format!("memtable_insert_with_hint_prefix_extractor=fixed:{}", family.prefix_bytes());
     let mut options = Options::default().get_options_from_string(&hint)?;
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
-    // One family is filled long before the others: places and offsets grow with every frame, marks hardly at all.
+    // Families fill unevenly: `places` and `offsets` grow with every frame, `marks` hardly at all.
     options.set_write_buffer_size((config.memtable_bytes / 4).max(64 << 10));
     options.set_arena_block_size(64 << 10);
     Ok(options)
@@ -294,7 +293,8 @@ fn failed(operation: Operation, folder: &Path, error: rocksdb::Error) -> KvError
     let detail = error.into_string();
     match kind {
         ErrorKind::Corruption => KvError::Damaged { detail },
-        // RocksDB has no kind of its own for this; both words are in its messages for a lock of this process and of others.
+        // RocksDB has no error kind for a held lock. Both words appear in its messages, whichever process holds the
+        // lock.
         ErrorKind::IOError
             if operation == Operation::Open && detail.contains("lock") && detail.contains("LOCK") =>
         {
@@ -324,8 +324,8 @@ mod tests {
 
     impl OnDisk {
         fn new() -> Self {
-            let folder = Arc::new(tempfile::tempdir().expect("a temporary folder"));
-            Self { kv: Some(small(folder.path()).expect("a new index")), folder }
+            let folder = Arc::new(tempfile::tempdir().expect("create temp dir"));
+            Self { kv: Some(small(folder.path()).expect("create index")), folder }
         }
     }
 
@@ -341,7 +341,7 @@ mod tests {
         fn crash(mut self) -> Self {
             drop(self.kv.take());
             Self {
-                kv: Some(small(self.folder.path()).expect("an index that crashed opens")),
+                kv: Some(small(self.folder.path()).expect("reopen index after crash")),
                 folder: self.folder,
             }
         }
@@ -359,10 +359,10 @@ mod tests {
 
     #[test]
     fn outgrowing_the_memtables_keeps_a_prefix() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("create temp dir");
         let config = RocksConfig { memtable_bytes: 512 << 10, ..RocksConfig::default() };
-        let kv = RocksKeyValue::open(folder.path(), &config).expect("a new index");
-        // Each batch has a row in two families; several MiB of them make RocksDB flush by itself again and again.
+        let kv = RocksKeyValue::open(folder.path(), &config).expect("create index");
+        // Each batch writes to two families. Several MiB of batches trigger repeated automatic flushes.
         let written = 20_000u32;
         for number in 0..written {
             let mut batch = Batch::default();
@@ -371,8 +371,8 @@ mod tests {
             kv.write(batch).expect("a write");
         }
         drop(kv);
-        let kv = RocksKeyValue::open(folder.path(), &config).expect("an index that crashed opens");
-        let mark = kv.get(Family::Marks, b"mark").expect("a read").expect("RocksDB has flushed by itself");
+        let kv = RocksKeyValue::open(folder.path(), &config).expect("reopen index after crash");
+        let mark = kv.get(Family::Marks, b"mark").expect("a read").expect("RocksDB should have flushed automatically");
         let mark = u32::from_le_bytes(mark.try_into().expect("four bytes"));
         let rows = kv.scan(Family::Places, &KeyRange::all(), Direction::Forward, usize::MAX).expect("a scan");
         let expected: Vec<Pair> =
@@ -409,7 +409,7 @@ mod tests {
         let one = OnDisk::new();
         let folder = Arc::clone(&one.folder);
         let kv = Arc::new(one.kv.expect("open"));
-        drop(Index::open(kv).expect("a new index"));
+        drop(Index::open(kv).expect("create index"));
         let again = small(folder.path()).expect("opens again");
         let stamped = again.get(Family::Default, FORMAT_KEY).expect("a read");
         assert_eq!(StoredFormat::of(stamped.as_deref()), StoredFormat::Current);
@@ -417,7 +417,7 @@ mod tests {
 
     #[test]
     fn a_folder_that_was_moved_is_said_to_be() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("create temp dir");
         let (home, elsewhere) = (folder.path().join("index"), folder.path().join("elsewhere"));
         let kv = small(&home).expect("open");
         let mut batch = Batch::default();
@@ -467,7 +467,7 @@ mod tests {
         assert!(may_compact(GIB, 100 << 20, true));
         assert!(!may_compact(GIB / 2, 100 << 20, true), "the volume may take that meanwhile");
         assert!(!may_compact(GIB, GIB, true) && may_compact(3 * GIB, 100 * GIB, true));
-        // Not to and fro at the limit.
+        // Hysteresis prevents flapping at the limit.
         assert!(!may_compact(600 << 20, 80 << 20, false) && may_compact(600 << 20, 80 << 20, true));
     }
 
@@ -475,7 +475,7 @@ mod tests {
     fn compactions_are_held_back_and_let_go() {
         let one = OnDisk::new();
         let kv = one.kv.as_ref().expect("open");
-        // As if the disk had been full: the next flush finds that it is not.
+        // Pretend that the disk was full; the next flush checks again.
         *kv.compacts.lock() = false;
         kv.flush().expect("a flush");
         let has_room = has_room_to_compact(one.folder.path(), false);
@@ -484,7 +484,7 @@ mod tests {
 
     #[test]
     fn compactions_step_back() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("create temp dir");
         let _index = RocksKeyValue::open(folder.path(), &RocksConfig::default()).expect("an index");
         // proc_pid_stat(5): the name in brackets, the state, and the nice value as the 19th field. Threads may end meanwhile.
         let nice_of = |stat: &str| {
@@ -496,7 +496,7 @@ mod tests {
             let stats = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
             stats.filter_map(|stat| nice_of(&stat)).collect()
         };
-        // Another test's index may have made them just now.
+        // Another test's index may have only just started the threads.
         let begun = std::time::Instant::now();
         let all_have = |nices: &[String]| nices.iter().all(|nice| *nice == NICE.to_string());
         while !all_have(&nices()) && begun.elapsed().as_secs() < 10 {

@@ -1,4 +1,4 @@
-//! Rows that the next run is likely to change, so that they need not be read again.
+//! Caches the rows that the next run is likely to update.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -8,10 +8,10 @@ use meridian_types::{Lane, ProducerId, ShardId, StreamId, TenantId};
 use super::rows::{LaneRow, Row, read_row};
 use super::{AppliedMark, IndexError, KeyValue, LaneState, ProducerState, Usage, keys};
 
-/// The most rows of a kind that are kept; then all of them are forgotten.
+/// Maximum number of cached rows of one kind. Exceeding it clears that kind.
 const KEPT: usize = 128;
 
-/// What was last written, by key. Nobody else writes these rows, so this is what a read would find.
+/// The most recently written rows. Nothing else writes them, so they match the store.
 #[derive(Default)]
 pub(super) struct RowCache {
     marks: HashMap<ShardId, AppliedMark>,
@@ -21,19 +21,16 @@ pub(super) struct RowCache {
 }
 
 impl RowCache {
-    /// A shard's applied mark.
     pub fn mark(&self, kv: &dyn KeyValue, shard: ShardId) -> Result<Option<AppliedMark>, IndexError> {
         known_or(&self.marks, &shard, || read(kv, &keys::shard(shard)))
     }
 
-    /// What a lane adds up to.
     pub fn lane(&self, kv: &dyn KeyValue, lane: Lane) -> Result<Option<LaneState>, IndexError> {
         known_or(&self.lanes, &lane, || {
             Ok(read::<LaneRow>(kv, &keys::lane(lane))?.map(|row| row.into_state(lane)))
         })
     }
 
-    /// What is known of a producer in a lane.
     pub fn producer(
         &self,
         kv: &dyn KeyValue,
@@ -42,7 +39,6 @@ impl RowCache {
         known_or(&self.producers, &at, || read(kv, &keys::producer(at.0, at.1)))
     }
 
-    /// What a tenant has stored in a stream, in a shard.
     pub fn usage(
         &self,
         kv: &dyn KeyValue,
@@ -51,7 +47,7 @@ impl RowCache {
         known_or(&self.usage, &of, || read(kv, &keys::usage(of.0, of.1, of.2)))
     }
 
-    /// These rows were written.
+    /// Caches rows that were just written.
     pub fn wrote(
         &mut self,
         mark: (ShardId, AppliedMark),
@@ -65,7 +61,7 @@ impl RowCache {
         keep(&mut self.usage, usage);
     }
 
-    /// Whether these rows were written is not known.
+    /// Clears the cache, for when it may no longer match the store.
     pub fn forget(&mut self) {
         *self = Self::default();
     }

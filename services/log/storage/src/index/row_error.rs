@@ -1,21 +1,21 @@
-//! Why a row of the index cannot be read: said by the keys and by the values.
+//! The error type for decoding index keys and values.
 
-/// Why bytes of the index are no row.
+/// An error from decoding an index row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RowError {
-    /// The key has not the length or the form of its family.
+    /// The key has the wrong length or layout for its family.
     #[error("its key is malformed")]
     Key,
-    /// The value ends early.
+    /// The value is truncated.
     #[error("its value is too short")]
     Short,
-    /// The value goes on.
+    /// The value has trailing bytes.
     #[error("its value is too long")]
     Long,
-    /// The value has a version that this code does not know.
+    /// The value has an unsupported version.
     #[error("its value has version {0}, which this release does not support")]
     Version(u8),
-    /// A field cannot be.
+    /// A field has an invalid value.
     #[error("its value is invalid: {0}")]
     Value(&'static str),
 }

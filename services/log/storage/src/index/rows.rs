@@ -1,4 +1,4 @@
-//! The values of the catalogue and their codecs. [`keys`](super::keys) draws the layouts.
+//! Defines the index's row values and their codecs. [`keys`](super::keys) documents the layouts.
 
 use meridian_types::{
     Hlc, Lane, LogEpoch, Offset, ProducerEpoch, Seq, ShardId, ShardNo, TenantId, Timestamp,
@@ -10,27 +10,22 @@ use super::{Direction, IndexError, KeyRange, KeyValue};
 use crate::producer_state::{PRODUCER_BATCHES, ProducerState, RememberedBatch};
 use crate::{Chain, Place};
 
-/// The last frame of a shard that the index holds.
+/// Identifies the last frame of a shard that was applied to the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppliedMark {
-    /// Its seq.
     pub seq: Seq,
-    /// Its log epoch.
     pub log_epoch: LogEpoch,
-    /// Its hlc.
     pub hlc: Hlc,
-    /// Its chain: what the next frame must follow.
+    /// The chain that the next frame must continue.
     pub chain: Chain,
 }
 
-/// What the applied frames of a lane add up to.
+/// Offsets and totals of a lane's applied frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaneState {
-    /// The shard that the lane lives in.
     pub shard: ShardId,
-    /// The tenant whose stream it is.
     pub tenant: TenantId,
-    /// The first offset that is kept.
+    /// The first retained offset.
     pub start: Offset,
     /// The offset that the next event gets.
     pub end: Offset,
@@ -40,31 +35,30 @@ pub struct LaneState {
     pub last_timestamp: Timestamp,
     /// The highest timestamp in any batch.
     pub max_timestamp: Timestamp,
-    /// Payload bytes, from offset 0.
+    /// Total payload bytes since offset 0.
     pub bytes: u64,
-    /// Events, from offset 0.
+    /// Total events since offset 0.
     pub events: u64,
-    /// Of the payload bytes those that are not kept any more.
+    /// The part of `bytes` that is no longer retained.
     pub dropped_bytes: u64,
 }
 
-/// What a tenant has stored in a stream.
+/// The amount of data that a tenant has stored in a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Events.
     pub events: u64,
     /// Payload bytes.
     pub bytes: u64,
 }
 
-/// The most frames in a row of `places` or `offsets`: whoever looks for one reads them all.
+/// Limits the size of `places` and `offsets` rows, because a lookup decodes the whole row.
 pub(super) const ROW_FRAMES: usize = 64;
 
-/// A row of `places`: where frames lie that follow each other in a shard.
+/// A `places` row: the locations of consecutive frames of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PlacesRow {
     pub places: Vec<Place>,
-    /// The last frame that the row's only one, a checkpoint, stands for.
+    /// If the row holds a checkpoint, the last seq that it covers.
     pub through: Option<Seq>,
 }
 
@@ -73,20 +67,20 @@ impl PlacesRow {
         Self { places: places.to_vec(), through: None }
     }
 
-    /// The last frame that it tells of.
+    /// Returns the last seq that the row covers.
     pub fn last(&self, first: Seq) -> Seq {
         self.through.unwrap_or(Seq(first.0 + self.places.len() as u64 - 1))
     }
 }
 
-/// A row of `offsets`: frames that follow each other in a lane.
+/// An `offsets` row: consecutive frames of a lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct OffsetsRow {
     pub no: ShardNo,
     pub frames: Vec<LaneFrame>,
 }
 
-/// One of them.
+/// One frame in an [`OffsetsRow`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LaneFrame {
     pub events: u32,
@@ -151,23 +145,21 @@ impl LaneRow {
     }
 }
 
-/// A value of a family: a version byte, then its fields.
+/// A value in a column family, encoded as a version byte followed by its fields.
 pub(super) trait Row: Sized {
-    /// Where it is kept.
+    /// The column family that stores this row type.
     const FAMILY: Family;
     /// The version that is written.
     const VERSION: u8 = 1;
 
-    /// Appends the fields.
     fn put(&self, out: &mut Vec<u8>);
-    /// Reads the fields.
     fn take(fields: &mut Fields<'_>) -> Result<Self, RowError>;
-    /// Reads the fields of an older version.
+    /// Decodes the fields of a version other than `VERSION`.
     fn take_older(version: u8, _: &mut Fields<'_>) -> Result<Self, RowError> {
         Err(RowError::Version(version))
     }
 
-    /// The whole value.
+    /// Encodes the version byte and the fields.
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(72);
         out.push(Self::VERSION);
@@ -188,14 +180,14 @@ pub(super) trait Row: Sized {
     }
 }
 
-/// The row under a key.
+/// Reads and decodes the row at `key`.
 pub(super) fn read_row<R: Row>(kv: &dyn KeyValue, key: &[u8]) -> Result<Option<R>, IndexError> {
     let Some(value) = kv.get(R::FAMILY, key)? else { return Ok(None) };
     let row = R::decode(&value);
     row.map(Some).map_err(|error| IndexError::Row { family: R::FAMILY, key: key.to_vec(), error })
 }
 
-/// The rows of a range, by what their keys say.
+/// Scans a range, decoding each value and parsing each key with `parse`.
 pub(super) fn read_rows<R: Row, K>(
     kv: &dyn KeyValue,
     range: &KeyRange,
@@ -211,7 +203,7 @@ pub(super) fn read_rows<R: Row, K>(
     pairs.into_iter().map(row).collect()
 }
 
-/// The row that holds a frame's place, if any does, and its first seq.
+/// Returns the last location row that starts at or before `seq`, with its first seq.
 pub(super) fn places_row(
     kv: &dyn KeyValue,
     shard: ShardId,
@@ -222,7 +214,7 @@ pub(super) fn places_row(
     Ok(floor.map(|((_, first), row)| (first, row)))
 }
 
-/// What is left of a value.
+/// A cursor over the undecoded bytes of a value.
 pub(super) struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {
@@ -404,7 +396,7 @@ impl Row for LaneRow {
             max_timestamp: Timestamp(fields.u64()?),
             bytes: fields.u64()?,
             events: fields.u64()?,
-            // Only where something was dropped.
+            // This field is present only if it is not zero.
             dropped_bytes: match fields.0.len() {
                 8 => fields.u64()?,
                 _ => 0,
@@ -527,7 +519,7 @@ mod tests {
         AppliedMark { seq: Seq(1), log_epoch: LogEpoch(2), hlc: Hlc(3), chain: Chain([0xcc; 16]) }
     }
 
-    /// Encodes to these bytes, decodes from them, and from no part of them and no more than them.
+    /// Asserts that `row` round-trips through `hex`, and that shorter or longer input is rejected.
     fn golden<R: Row + PartialEq + std::fmt::Debug>(row: R, hex: &str) {
         let value = row.encode();
         assert_eq!(value.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), hex.replace(' ', ""));
@@ -542,7 +534,7 @@ mod tests {
         assert_eq!(R::decode(&changed), Err(RowError::Version(9)));
     }
 
-    /// What is on disks already. A value that changes here needs a new version and a way to read the old one.
+    /// Pins the on-disk value encoding. Changing a value requires a new version and a reader for the old one.
     #[test]
     fn golden_values() {
         let place = "1100000000000000 2200000000000000 33000000";
@@ -612,11 +604,11 @@ mod tests {
     }
 
     proptest! {
-        /// Bytes of a disk are never trusted: whatever they are, decoding ends, and what it takes it writes back the same.
+        /// Disk bytes are untrusted: decoding must terminate, and accepted input must re-encode identically.
         #[test]
         fn any_bytes(value in prop::collection::vec(any::<u8>(), 0..200)) {
             fn one<R: Row>(value: &[u8]) -> bool {
-                // Of an older version it is written back as this one's.
+                // An older version is re-encoded as the current one.
                 let is_older = value.first().is_some_and(|version| *version < R::VERSION);
                 R::decode(value).map_or(true, |row| row.encode() == value || is_older)
             }

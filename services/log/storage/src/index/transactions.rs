@@ -1,7 +1,7 @@
-//! Kafka's transactions in a lane: which are open, and which offsets are of aborted ones.
+//! Tracks the open and aborted Kafka transactions of each lane.
 //!
-//! In: batches of transactions and their markers, as frames are applied. Out: the fate of each batch. Every copy of a lane comes to the same by its
-//! frames alone. Must never call a batch committed whose marker it has not seen.
+//! The state is derived from the lane's frames alone, so all replicas agree. A transactional batch counts as committed
+//! only after its marker has been applied.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -12,72 +12,69 @@ use super::keys::{self, Family};
 use super::rows::{Fields, Row, read_row};
 use super::{Batch, IndexError, KeyValue, RowError};
 
-/// Markers of a lane that are known when they come again.
+/// Number of markers retained per lane to detect duplicates.
 const REMEMBERED: usize = 64;
 
-/// What a batch has to do with a transaction.
+/// The role of a batch in a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransactionStep {
-    /// It has events of one.
+    /// The batch holds transactional events.
     Events(ProducerId, ProducerEpoch),
-    /// It is the marker that ends one.
+    /// The batch is the marker that ends a transaction.
     End {
-        /// Whose.
         producer: ProducerId,
-        /// Which of its transactions; 0: whichever is open.
+        /// The producer's transaction number; 0 matches whichever is open.
         number: i32,
-        /// Otherwise it is aborted.
+        /// `false` if the transaction is aborted.
         is_committed: bool,
     },
 }
 
-/// What became of a batch's transaction.
+/// The status of the transaction that a batch belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fate {
-    /// It is committed, or there is none.
+    /// The transaction is committed, or the batch is not transactional.
     #[default]
     Committed,
-    /// It has not ended yet.
+    /// The transaction has not ended yet.
     Open,
-    /// Its events are for nobody.
+    /// The transaction was aborted, so its events are not delivered.
     Aborted,
-    /// This copy has gone on without the frames in which it may have ended.
+    /// This replica skipped frames that may have held the transaction's marker.
     Unknown,
 }
 
 /// A transaction that has not ended in a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenTransaction {
-    /// Whose.
     pub producer: ProducerId,
-    /// In which epoch it began.
+    /// Producer epoch at the start of the transaction.
     pub epoch: ProducerEpoch,
-    /// Its first offset there.
     pub first: Offset,
-    /// When that was stored.
+    /// Time at which the first batch was stored.
     pub since: Hlc,
 }
 
-/// A lane's row.
+/// The stored transaction state of a lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct OpenRow {
-    /// By their first offsets.
+    /// Open transactions, ordered by first offset.
     pub(super) open: Vec<OpenTransaction>,
-    /// The last markers: whose, and with which number.
+    /// Producer and transaction number of the latest markers.
     pub(super) ended: Vec<(ProducerId, i32)>,
 }
 
-/// A transaction that was not committed. Its key says whose it was, and where it ended.
+/// A transaction that ended without a commit. The key holds its producer and end offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct AbortedRow {
     pub(super) first: Offset,
-    /// Whatever begins before this had ended by then: nobody has to look further for it.
+    /// Every transaction that starts before this offset had ended by then, so a scan can stop here.
     pub(super) stable: Offset,
     pub(super) is_unknown: bool,
 }
 
 impl OpenRow {
-    /// The one at a place ends at an offset, and is not committed.
+    /// Ends the open transaction at `index` without a commit, at the given lane offset.
     pub(super) fn abort(
         &mut self,
         place: usize,
@@ -95,12 +92,12 @@ impl OpenRow {
     }
 }
 
-/// The rows of lanes that a run of frames changes.
+/// The per-lane transaction rows that a run of frames changes.
 #[derive(Default)]
 pub(super) struct TransactionsRun(BTreeMap<Lane, OpenRow>);
 
 impl TransactionsRun {
-    /// Adds the batch at an offset of a lane, which was stored then.
+    /// Applies the transactional step of the batch at the given lane, offset and time.
     pub fn add(
         &mut self,
         kv: &dyn KeyValue,
@@ -135,7 +132,7 @@ impl TransactionsRun {
         Ok(())
     }
 
-    /// Puts the rows into a batch.
+    /// Adds the changed rows to `batch`.
     pub fn write(self, batch: &mut Batch) {
         for (lane, row) in self.0 {
             batch.put(OpenRow::FAMILY, keys::open_transactions(lane), row.encode());
@@ -147,16 +144,16 @@ pub(super) fn open_row(kv: &dyn KeyValue, lane: Lane) -> Result<OpenRow, IndexEr
     Ok(read_row(kv, &keys::open_transactions(lane))?.unwrap_or_default())
 }
 
-/// The fates of a part of a lane.
+/// The open and aborted transactions that affect a range of a lane.
 #[derive(Clone, Debug, Default)]
 pub struct Fates {
     pub(super) open: Vec<OpenTransaction>,
-    /// Whose, where they ended, and their rows.
+    /// Producer, end offset and row of each aborted transaction.
     pub(super) aborted: Vec<(ProducerId, Offset, AbortedRow)>,
 }
 
 impl Fates {
-    /// Of a producer's batch that has events of a transaction.
+    /// Returns the status of the producer's transactional batch at `base`.
     pub fn of(&self, producer: ProducerId, base: Offset) -> Fate {
         let holds = |(whose, end, row): &&(ProducerId, Offset, AbortedRow)| {
             *whose == producer && (row.first..*end).contains(&base)

@@ -1,4 +1,4 @@
-//! What the index knows of transactions, and what becomes of that when a lane loses frames.
+//! Queries transaction state, and updates it when a lane is trimmed or skips frames.
 
 use meridian_types::{Lane, Offset, ProducerId};
 
@@ -7,16 +7,16 @@ use super::rows::{Row, read_rows};
 use super::transactions::{AbortedRow, Fates, OpenRow, OpenTransaction, open_row};
 use super::{Batch, Direction, Index, IndexError, KeyRange};
 
-/// Rows of aborted transactions that are read at once.
+/// Number of aborted-transaction rows read per scan.
 const ROWS: usize = 64;
 
 impl Index {
-    /// The fates of the applied batches `[from, to)` of a lane.
+    /// Returns the transaction statuses of a lane's applied batches in `[from, to)`.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn fates(&self, lane: Lane, from: Offset, to: Offset) -> Result<Fates, IndexError> {
-        // First what is open: one that ends meanwhile is then in both, and never in neither.
+        // Read open transactions first, so that one which ends concurrently appears in both lists instead of neither.
         let mut fates = Fates { open: open_row(&*self.kv, lane)?.open, aborted: Vec::new() };
         let mut range =
             KeyRange::prefix_from(&keys::aborted_in(lane), &keys::aborted(lane, from, ProducerId(0)));
@@ -36,10 +36,10 @@ impl Index {
         }
     }
 
-    /// Where the oldest open transaction of a lane begins.
+    /// Returns the first offset of the lane's oldest open transaction.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn first_open(&self, lane: Lane) -> Result<Option<Offset>, IndexError> {
         if !self.has_transactions() {
             return Ok(None);
@@ -61,7 +61,8 @@ impl Index {
             .collect())
     }
 
-    /// A lane that ends at an offset goes on behind frames that this copy never had: markers may be among them.
+    /// Marks the lane's open transactions as unknown when it skips frames at `offset`, since those may have held their
+    /// markers.
     pub(super) fn lose_markers(&self, lane: Lane, at: Offset, batch: &mut Batch) -> Result<(), IndexError> {
         if self.first_open(lane)?.is_none() {
             return Ok(());
@@ -74,7 +75,7 @@ impl Index {
         Ok(())
     }
 
-    /// A lane keeps `[start, end)` from now on.
+    /// Deletes the transaction rows that are not needed once the lane retains only `[start, end)`.
     pub(super) fn trim_transactions(
         &self,
         lane: Lane,
@@ -117,7 +118,7 @@ mod tests {
         index
     }
 
-    /// Applies steps from an offset on, one offset each.
+    /// Applies `steps` at consecutive offsets, starting at `from`.
     fn apply(index: &Index, from: u64, steps: &[TransactionStep]) {
         let (mut run, mut batch) = (TransactionsRun::default(), Batch::default());
         for (at, step) in (from..).zip(steps) {
@@ -199,7 +200,7 @@ mod tests {
         assert_eq!(index.kv.scan(Family::Cursors, &KeyRange::all(), Direction::Forward, 1).unwrap(), []);
     }
 
-    /// What is in indexes already.
+    /// Pins the on-disk encoding of transaction rows.
     #[test]
     fn golden_values() {
         let open = OpenTransaction {

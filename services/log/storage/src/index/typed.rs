@@ -1,4 +1,4 @@
-//! The index that the rest of the system sees.
+//! Provides [`Index`], the typed interface over the key-value store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,72 +19,71 @@ use super::{
 };
 use crate::{FrameHeader, FrameKind, Place};
 
-/// Shards apply side by side; more locks than threads that do.
+/// Number of apply locks. Exceeds the number of applying threads, so shards rarely contend.
 const STRIPES: usize = 32;
 
-/// Rows of frames that are read at once, at most.
+/// Maximum number of frame rows read per scan.
 const ROWS: usize = 16;
 
-/// Places, lanes, producers, cursors, usage and marks over a [`KeyValue`].
+/// Stores frame locations, lanes, producers, cursors, usage and marks in a [`KeyValue`] store.
 ///
-/// All calls are synchronous and may read or write the disk; `flush` waits for it.
+/// All methods are synchronous and may block on disk I/O.
 pub struct Index {
     pub(super) kv: Arc<dyn KeyValue>,
-    /// A run is checked against rows that it then writes, so two runs of one shard must not overlap.
+    /// Serialises the runs of a shard, because a run validates against the rows that it then writes.
     pub(super) applying: [Mutex<RowCache>; STRIPES],
-    /// What lies dead in each file of the volume.
+    /// Dead bytes in each volume file.
     pub(super) dead: Mutex<DeadFiles>,
-    /// What a crash would come back to, at least.
+    /// Marks known to be durable; a crash never rolls back further.
     checkpointed: Mutex<BTreeMap<ShardId, AppliedMark>>,
-    /// What is stamped, and held while that changes.
+    /// The stored format number, and a lock held while upgrading it.
     format: (AtomicU32, Mutex<()>),
     changes: LaneChanges,
 }
 
-/// A frame of a lane and where it lies.
+/// A frame of a lane, with its offsets and location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Located {
-    /// The offset of its first event.
+    /// Offset of the frame's first event.
     pub base_offset: Offset,
-    /// How many events it holds.
+    /// Number of events in the frame.
     pub events: u32,
-    /// Its shard: with `seq`, what a read of the place has to find there.
+    /// With `seq`, identifies the frame that a read of the location must return.
     pub shard: ShardId,
-    /// Its seq.
     pub seq: Seq,
-    /// Where it lies.
     pub place: Place,
 }
 
 impl Located {
-    /// The offset after its last event.
+    /// Returns the offset after the frame's last event.
     pub fn next_offset(&self) -> Offset {
         Offset(self.base_offset.0.saturating_add(u64::from(self.events)))
     }
 }
 
-/// Whose positions they are.
+/// The type of a row in the `cursors` family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum CursorKind {
-    /// A mirror's.
+    /// A mirror's position.
     Mirror = 1,
-    /// A consumer group's.
+    /// A consumer group's state.
     Group = keys::KEPT_ROWS,
-    /// The volume's: where its recovery begins ([`ReplayPoint`](crate::volume::ReplayPoint)).
+    /// The point at which volume recovery starts ([`ReplayPoint`](crate::volume::ReplayPoint)).
     ReplayPoint = 3,
-    /// What lies dead in a file of the volume.
+    /// The dead-byte count of a volume file.
     Dead = keys::DEAD_FILES,
-    /// The time when it was last looked what is to be dropped.
+    /// The time of the last retention check.
     Clock = 5,
 }
 
 impl Index {
-    /// The index over a floor. A new floor gets the format, durably; one of a newer format is refused unchanged.
+    /// Opens the index on `kv`. Durably writes the format to a new store, and rejects a newer format without changing
+    /// it.
     pub fn open(kv: Arc<dyn KeyValue>) -> Result<Self, IndexError> {
         match StoredFormat::of(kv.get(Family::Default, FORMAT_KEY)?.as_deref()) {
             StoredFormat::Current => {}
-            // Before there is a row that the older version cannot read.
+            // Upgrade before writing any row that the older version cannot read.
             StoredFormat::Older => stamp(&*kv, WHOLE_FORMAT)?,
             StoredFormat::Newer(found) => return Err(IndexError::NewerFormat { found, known: FORMAT }),
             StoredFormat::Garbled => {
@@ -105,16 +104,16 @@ impl Index {
         let format = (AtomicU32::new(stamped.map_or(WHOLE_FORMAT, u32::from_le_bytes)), Mutex::default());
         let (applying, checkpointed, changes) = Default::default();
         let index = Self { kv, applying, dead, checkpointed, format, changes };
-        // Nothing was written since the crash or the close, so all that is there is durable.
+        // Nothing has been written since opening, so every stored mark is durable.
         *index.checkpointed.lock() = index.shards()?.into_iter().collect();
         Ok(index)
     }
 
-    /// Writes all effects of a run of committed and flushed frames of one shard, and the shard's mark, in one batch.
+    /// Applies a run of committed, flushed frames of one shard and advances its mark, in one batch.
     ///
     /// # Errors
-    /// A run that does not begin after the applied mark, does not follow its chain, or whose batches do not begin where
-    /// their lanes end is refused whole.
+    /// Rejects the whole run if it does not start after the applied mark, breaks the chain, or has a batch that does
+    /// not start at its lane's end.
     pub fn apply(&self, shard: ShardId, frames: &[FrameEffects]) -> Result<(), IndexError> {
         if frames.is_empty() {
             return Ok(());
@@ -139,10 +138,10 @@ impl Index {
         Ok(self.kv.write(batch)?)
     }
 
-    /// Says where applied frames lie now, which were stored again, in one batch. Saying it twice changes nothing.
+    /// Records the new locations of rewritten frames in one batch. Idempotent.
     ///
     /// # Errors
-    /// A frame that is not applied, or of another lane or offset than the one that is: nothing is changed then.
+    /// Fails without changes if a frame is not applied, or its lane or offset differs from the applied frame.
     pub fn relocate(&self, shard: ShardId, frames: &[(FrameHeader, Place)]) -> Result<(), IndexError> {
         let _alone = self.applying[stripe(shard)].lock();
         let applied = self.applied(shard)?.map_or(Seq::ZERO, |mark| mark.seq);
@@ -162,7 +161,7 @@ impl Index {
             };
             *known = *place;
             let (lane, base) = (header.lane(), header.base_offset);
-            // Its lane does not tell of it any more, once it is not kept.
+            // A trimmed frame no longer has an offsets row.
             let is_kept = |state: LaneState| header.next_offset() > state.start;
             if header.kind == FrameKind::Events && self.lane(lane)?.is_none_or(is_kept) {
                 let Some((first, row)) = self.offsets_row(lane, base)? else { return other };
@@ -190,31 +189,31 @@ impl Index {
         read_row(&*self.kv, &keys::shard(shard))
     }
 
-    /// The last frame of a shard that is applied durably: a crash comes back to it or to a later one.
+    /// Returns the shard's last durably applied mark. A crash recovers to this mark or a later one.
     pub fn checkpointed(&self, shard: ShardId) -> Option<AppliedMark> {
         self.checkpointed.lock().get(&shard).copied()
     }
 
-    /// The applied marks of all shards, in their order.
+    /// Returns the applied marks of all shards, ordered by shard.
     pub fn shards(&self) -> Result<Vec<(ShardId, AppliedMark)>, IndexError> {
         self.rows(&KeyRange::all(), Direction::Forward, usize::MAX, keys::parse_shard)
     }
 
-    /// Where a frame lies.
     pub fn place(&self, shard: ShardId, seq: Seq) -> Result<Option<Place>, IndexError> {
         let row = self.places_row(shard, seq)?;
         Ok(row.and_then(|(first, row)| row.places.get(nth(seq.0 - first.0)?).copied()))
     }
 
-    /// The frames that were dropped with one, as first and last, and where the checkpoint lies that stands for them. None: it was not dropped.
+    /// Returns the first and last seq of the dropped range that contains `seq`, and the location of its checkpoint.
+    /// `None` if the frame was not dropped.
     pub fn dropped(&self, shard: ShardId, seq: Seq) -> Result<Option<(Seq, Seq, Place)>, IndexError> {
         let Some((first, row)) = self.places_row(shard, seq)? else { return Ok(None) };
         let run = row.through.zip(row.places.first()).map(|(last, place)| (first, last, *place));
         Ok(run.filter(|(_, last, _)| seq <= *last))
     }
 
-    /// Where the frames from `from` on lie, up to `limit` of them, by rising seq. Of those that were dropped there is a checkpoint, which is at
-    /// the first: that may be before `from`.
+    /// Returns up to `limit` frame locations from `from` onwards, in seq order. A dropped range appears as a checkpoint
+    /// at its first seq, which may precede `from`.
     pub fn places(&self, shard: ShardId, from: Seq, limit: usize) -> Result<Vec<(Seq, Place)>, IndexError> {
         let mut next = self.places_row(shard, from)?.map_or(from, |(first, _)| first);
         let mut found = Vec::new();
@@ -238,7 +237,7 @@ impl Index {
         Ok(found)
     }
 
-    /// What a lane adds up to. None: no frame of it is applied.
+    /// Returns the lane's state, or `None` if none of its frames has been applied.
     pub fn lane(&self, lane: Lane) -> Result<Option<LaneState>, IndexError> {
         Ok(read_row::<LaneRow>(&*self.kv, &keys::lane(lane))?.map(|row| row.into_state(lane)))
     }
@@ -253,19 +252,19 @@ impl Index {
         self.lanes_in(&KeyRange::all())
     }
 
-    /// What has happened to lanes lately.
+    /// Returns the tracker of recently changed lanes.
     pub fn changes(&self) -> &LaneChanges {
         &self.changes
     }
 
-    /// The frame that holds an offset. None: the lane has not come so far, or not from so far back.
+    /// Returns the frame that holds `offset`, or `None` if the offset is outside the lane's range.
     pub fn locate(&self, lane: Lane, offset: Offset) -> Result<Option<Located>, IndexError> {
         let Some((first, row)) = self.offsets_row(lane, offset)? else { return Ok(None) };
         let holds = |frame: &Located| (frame.base_offset..frame.next_offset()).contains(&offset);
         Ok(located(lane, first, &row).find(holds))
     }
 
-    /// The frames that hold offsets from `from` on, up to `limit` of them, in order. The first may begin before `from`.
+    /// Returns up to `limit` frames in order, starting with the one that holds `from`.
     pub fn read_lane(&self, lane: Lane, from: Offset, limit: usize) -> Result<Vec<Located>, IndexError> {
         let mut next = self.offsets_row(lane, from)?.map_or(from, |(first, _)| first);
         let mut found: Vec<Located> = Vec::new();
@@ -290,8 +289,8 @@ impl Index {
         Ok(found)
     }
 
-    /// The base offset of the first batch with an event at `time` or later, as Kafka's `offsetsForTimes`; never before
-    /// the lane's start. None: there is no such batch yet.
+    /// Returns the base offset of the first batch with an event at or after `time`, like Kafka's `offsetsForTimes`, but
+    /// never below the lane's start. `None` if there is no such batch yet.
     pub fn offset_at(&self, lane: Lane, time: Timestamp) -> Result<Option<Offset>, IndexError> {
         let range = KeyRange::prefix_from(&keys::lane(lane), &keys::time(lane, time));
         let rows = self.rows::<TimeRow, _>(&range, Direction::Forward, 1, keys::parse_under_lane)?;
@@ -301,12 +300,12 @@ impl Index {
         Ok(Some((*offset).max(state.start)))
     }
 
-    /// What is known of a producer in a lane.
+    /// Returns the state of a producer in a lane.
     pub fn producer(&self, lane: Lane, id: ProducerId) -> Result<Option<ProducerState>, IndexError> {
         read_row(&*self.kv, &keys::producer(lane, id))
     }
 
-    /// The producers of a lane from id `from` on, up to `limit` of them, by rising id.
+    /// Returns up to `limit` producers of a lane in id order, starting at `from`.
     pub fn producers_of(
         &self,
         lane: Lane,
@@ -319,7 +318,7 @@ impl Index {
         })
     }
 
-    /// What a tenant has stored in a stream on this node, over all shards.
+    /// Returns a tenant's usage of a stream on this node, summed over all shards.
     pub fn usage(&self, tenant: TenantId, stream: StreamId) -> Result<Usage, IndexError> {
         let range = KeyRange::prefix(&keys::usage_of(tenant, stream));
         let rows = self.rows::<Usage, _>(&range, Direction::Forward, usize::MAX, |_| Ok(()))?;
@@ -329,21 +328,21 @@ impl Index {
         }))
     }
 
-    /// Keeps a position. Like all that is applied, it is durable with the next flush.
+    /// Stores a cursor position, which becomes durable at the next flush.
     pub fn put_cursor(&self, kind: CursorKind, name: &[u8], position: &[u8]) -> Result<(), IndexError> {
         let mut batch = Batch::default();
         batch.put(Family::Cursors, keys::cursor(kind as u8, name), position);
         Ok(self.kv.write(batch)?)
     }
 
-    /// A position that was kept.
+    /// Returns a stored cursor position.
     pub fn cursor(&self, kind: CursorKind, name: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
         Ok(self.kv.get(Family::Cursors, &keys::cursor(kind as u8, name))?)
     }
 
-    /// Makes all that is applied durable, over all rows at once, and waits for it.
+    /// Makes all applied rows durable atomically, and blocks until done.
     pub fn flush(&self) -> Result<(), IndexError> {
-        // Marks that rise while the flush runs may be in it or not, so these are read before.
+        // Read the marks first: one that advances during the flush may not be included in it.
         let applied = self.shards()?;
         self.kv.flush()?;
         let mut checkpointed = self.checkpointed.lock();
@@ -361,7 +360,7 @@ impl Index {
         self.format.0.load(Ordering::Acquire) >= FORMAT
     }
 
-    /// Versions that do not know this format cannot read what is written from now on.
+    /// Raises the stored format to at least `format`. Releases that lack this format can then no longer open the index.
     pub(super) fn stamp_at_least(&self, format: u32) -> Result<(), IndexError> {
         let (stamped, stamping) = &self.format;
         if stamped.load(Ordering::Acquire) < format {
@@ -379,7 +378,7 @@ impl Index {
         Ok(rows.into_iter().map(|(lane, row)| (lane, row.into_state(lane))).collect())
     }
 
-    /// The row that holds a frame's place, if any does, and its first seq.
+    /// Returns the last location row that starts at or before `seq`, with its first seq.
     pub(super) fn places_row(
         &self,
         shard: ShardId,
@@ -388,7 +387,7 @@ impl Index {
         places_row(&*self.kv, shard, seq)
     }
 
-    /// The row that holds the frame of an offset, if any does, and its first offset.
+    /// Returns the last offsets row that starts at or before `offset`, with its first offset.
     pub(super) fn offsets_row(
         &self,
         lane: Lane,
@@ -410,7 +409,7 @@ impl Index {
     }
 }
 
-/// Says durably which format is written from now on.
+/// Durably stores the format number.
 fn stamp(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
     let mut batch = Batch::default();
     batch.put(Family::Default, FORMAT_KEY, format.to_le_bytes());
@@ -418,7 +417,7 @@ fn stamp(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
     kv.flush()
 }
 
-/// The frames of a row that begins at an offset.
+/// Iterates over the frames of a row that starts at offset `first`.
 pub(super) fn located(lane: Lane, first: Offset, row: &OffsetsRow) -> impl Iterator<Item = Located> {
     let shard = ShardId { origin: lane.origin, no: row.no };
     row.frames.iter().scan(first, move |next, frame| {
@@ -429,7 +428,7 @@ pub(super) fn located(lane: Lane, first: Offset, row: &OffsetsRow) -> impl Itera
     })
 }
 
-/// Where in a row a frame is that is so far behind its first.
+/// Converts a frame's distance from the row's first seq to an index.
 fn nth(behind: u64) -> Option<usize> {
     usize::try_from(behind).ok()
 }

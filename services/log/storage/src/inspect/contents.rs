@@ -1,6 +1,6 @@
-//! What the entries of a volume are, added up by file, by shard and by lane.
+//! Summarises a volume's entries by file, shard and lane.
 //!
-//! In: the volume's files, in their order. Out: sums for people. Must never decide what stands: that is recovery's.
+//! The totals are for display only; recovery decides which frames are valid.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -15,70 +15,67 @@ use crate::place::Place;
 use crate::record::Record;
 use crate::volume::{Released, ScannedEntry, ScannedFile, ScannedRound};
 
-/// See the module.
+/// A summary of a volume's files, shards and lanes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents {
-    /// The files, in their order.
+    /// The files, in ascending order.
     pub files: Vec<FileContents>,
-    /// What each shard has, truncated frames among it where it says so.
+    /// Per-shard totals. Some include truncated frames; see [`ShardContents`].
     pub shards: BTreeMap<ShardId, ShardContents>,
-    /// Which offsets of each lane are there.
+    /// The stored offset range of each lane.
     pub lanes: BTreeMap<Lane, LaneContents>,
-    /// Frames that were damaged before they were written: their round is whole, and they are not.
+    /// Frames that were corrupted before being written: their round's CRC matches but their own does not.
     pub spoilt: Vec<(ShardId, Seq, Place)>,
-    /// The files that are gone with reason, as the newest header says.
+    /// Files that were deliberately released, according to the newest header.
     released: Released,
 }
 
-/// A file of the volume.
+/// A summary of one volume file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileContents {
-    /// Its number.
     pub number: u64,
-    /// Which use of its bytes this is. None: nothing in it tells.
+    /// The file's generation; `None` if neither its header nor a round is readable.
     pub generation: Option<u64>,
-    /// Its length.
+    /// File length.
     pub bytes: u64,
-    /// It was longer when it was made.
+    /// The file is shorter than its header states.
     pub is_cut: bool,
-    /// Where its last round ends.
+    /// End position of the last round.
     pub used: u64,
-    /// The first and the last round in it.
+    /// Numbers of the file's first and last round.
     pub rounds: Option<(u64, u64)>,
-    /// How many frames are in it.
+    /// Number of frames.
     pub frames: u64,
-    /// How many records.
+    /// Number of records.
     pub records: u64,
 }
 
-/// What a volume has of a shard.
+/// A summary of one shard's frames in a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardContents {
     /// The lowest seq.
     pub first: Seq,
-    /// The epochs of its frames, each with its first seq; those that were truncated are left out.
+    /// Each epoch with its first seq, excluding truncated epochs.
     pub epochs: Vec<(LogEpoch, Seq)>,
-    /// Frames that are stored, truncated ones and those that were stored again among them.
+    /// Number of stored frames, including truncated and rewritten ones.
     pub frames: u64,
-    /// Their bytes.
+    /// Total size of the stored frames.
     pub bytes: u64,
-    /// How often it was truncated.
+    /// Number of truncations.
     pub truncations: u64,
-    /// Frames that were stored again: in the place of damaged ones, or out of a file that was to go.
+    /// Number of frames rewritten by repair or compaction.
     pub moved: u64,
-    /// Whether the frame up to which the index has applied the log is the one that the index knows; none: it was not met.
+    /// Whether the frame at the applied mark has the chain that the index recorded; `None` if that frame was not found.
     pub fits_index: Option<bool>,
     last: Seq,
-    /// Frames of events that may still be truncated: where their lanes ended before them.
+    /// Event frames that may still be truncated, each with its lane's previous end offset.
     tail: VecDeque<(Seq, Lane, Offset)>,
 }
 
-/// What a volume has of a lane.
+/// The offset range of a lane in a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaneContents {
-    /// The shard that it lives in.
     pub shard: ShardId,
-    /// Whose stream it is.
     pub tenant: TenantId,
     /// The first offset.
     pub start: Offset,
@@ -87,7 +84,7 @@ pub struct LaneContents {
 }
 
 impl LaneContents {
-    /// Empty, where this frame begins.
+    /// Returns an empty range at the frame's base offset.
     fn before(header: &FrameHeader) -> Self {
         Self {
             shard: header.shard_id(),
@@ -99,7 +96,7 @@ impl LaneContents {
 }
 
 impl Contents {
-    /// Takes in a file. `marks`: how far the index has applied each shard.
+    /// Adds a file to the summary. `marks` holds each shard's applied mark.
     pub fn add(
         &mut self,
         number: u64,
@@ -149,7 +146,7 @@ impl Contents {
         self.files.push(file);
     }
 
-    /// The files that had these rounds and are not there. None: a file that is there has lost them.
+    /// Returns the missing files that held rounds `first..=last`. Empty if an existing file lost those rounds.
     pub fn missing(&self, first: u64, last: u64) -> Vec<RangeInclusive<u64>> {
         let (mut next, mut missing) = (1, Vec::new());
         for file in &self.files {
@@ -157,7 +154,7 @@ impl Contents {
             next = file.number.saturating_add(1);
             match file.rounds {
                 Some((begin, end)) if begin < first && last < end => return Vec::new(),
-                // What is missing before this one had earlier rounds.
+                // Files missing before this one held earlier rounds.
                 Some((_, end)) if end < first => missing.clear(),
                 Some((begin, _)) if last < begin => break,
                 _ => {}
@@ -176,7 +173,7 @@ impl Contents {
         }
         if is_moved {
             shard.moved += 1;
-            // The file that it stood in first may be gone, and then this is all that tells of it.
+            // The frame's original file may be gone, leaving this as its only copy.
             if shard.first == Seq::ZERO || header.seq < shard.first {
                 shard.first = header.seq;
             }
@@ -188,7 +185,7 @@ impl Contents {
             return;
         }
         if header.seq <= shard.last {
-            // Only a truncation lets a log go back: its record is damaged.
+            // A log goes backwards only through a truncation, whose record must have been damaged.
             self.truncate(id, header.seq);
         }
         let shard = self.shards.entry(id).or_default();
@@ -204,7 +201,7 @@ impl Contents {
         }
         let lane = header.lane();
         let known = self.lanes.entry(lane).or_insert(LaneContents::before(header));
-        // What is applied was committed, and is never truncated.
+        // Applied frames are committed and are never truncated.
         if mark.is_none_or(|mark| mark.seq < header.seq) {
             shard.tail.push_back((header.seq, lane, known.end));
         }
@@ -235,14 +232,14 @@ impl Contents {
             }
         }
         shard.last = shard.last.min(from.prev());
-        // Not by `last`: frames that were stored again do not count for that.
+        // Compare `first`, because `last` ignores rewritten frames.
         if from <= shard.first {
             shard.first = Seq::ZERO;
         }
     }
 }
 
-/// Whether a frame's payload is what its header says. Its place may reach past a file that was cut off.
+/// Checks a frame's payload against the CRC in its header. The location may extend past the end of a truncated file.
 fn is_sound(header: &FrameHeader, place: Place, file: &[u8]) -> bool {
     let from = place.at as usize + FRAME_HEADER_BYTES;
     let payload = file.get(from..place.at as usize + place.len as usize);

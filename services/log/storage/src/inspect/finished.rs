@@ -1,7 +1,7 @@
-//! The files of a volume that its node has finished writing, while it runs.
+//! Checks the sealed (completely written) files of a running node's volume for damage and missing files.
 //!
-//! In: a volume's folder, whoever writes there. Out: what is damaged in these files, and which are not there. Must never take for damage what is
-//! being written, or given back meanwhile: so nothing is said of the last file, of shards, and of what a start would find.
+//! Files that are being written or recycled must not be reported as damaged, so the check says nothing about the last
+//! file, shards or recovery.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -14,20 +14,19 @@ use crate::volume::{
     Damage, DamageKind, FileHeaderError, ScannedEntry, ScannedFile, VolumeError, file_name, released_by,
 };
 
-/// See the module.
+/// The result of checking a volume's sealed files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Finished {
-    /// How many files were read.
+    /// Number of files read.
     pub files: usize,
-    /// Their bytes.
+    /// Total size of the files read.
     pub bytes: u64,
-    /// What is damaged in them.
     pub damage: Vec<Damage>,
-    /// Files between them that are not there, though nobody has given them back.
+    /// Ranges of files that are missing although they were never released.
     pub missing: Vec<RangeInclusive<u64>>,
 }
 
-/// Where the rounds of a file end.
+/// The position after a file's last round.
 struct End {
     file: u64,
     at: u64,
@@ -35,10 +34,10 @@ struct End {
 }
 
 impl Finished {
-    /// Reads them. `read` hears how many bytes were read since it was called last.
+    /// Checks all sealed files. `on_progress` receives the bytes read since its last call.
     ///
     /// # Errors
-    /// They cannot be read, or are of a newer version.
+    /// Fails if a file is unreadable or from a newer version.
     pub fn read(disk: &ReadOnlyDisk, read: &dyn Fn(u64)) -> Result<Self, VolumeError> {
         let list = || {
             let failed =
@@ -60,7 +59,7 @@ impl Finished {
             if let Err(FileHeaderError::Newer(version)) = scanned.header {
                 return Err(VolumeError::Newer { name, what: format!("on-disk format {version}") });
             }
-            // A file is begun once all rounds before it are synced.
+            // A file is started only after all earlier rounds are synced.
             if let (Some(End { file, at, next_round }), Ok(header)) = (before.take(), &scanned.header)
                 && file + 1 == *number
             {
@@ -75,10 +74,11 @@ impl Finished {
             found.bytes += bytes;
             read(bytes);
         }
-        // The bytes of one that was given back may be in use again, for another.
+        // A file released during the scan may already have been reused, so ignore its damage.
         let there = list()?;
         found.damage.retain(|damage| there.contains(&damage.file));
-        // A file goes once the header of a newer one says so: whatever had gone as they were listed first is named by now.
+        // A file is removed only after a newer header lists it as released, so all files absent from the first listing
+        // are covered by now.
         let released = released_by(disk, &secret, &there);
         let mut next = 1;
         for number in numbers {
@@ -88,7 +88,7 @@ impl Finished {
         Ok(found)
     }
 
-    /// Takes in a file. None: nothing in it tells which rounds it had.
+    /// Records a file's damage and returns where its rounds end, or `None` if its round numbers are unknown.
     fn file(&mut self, number: u64, scanned: &ScannedFile) -> Option<End> {
         let header = scanned.header.as_ref().ok();
         if header.is_none() {
@@ -119,7 +119,7 @@ impl Finished {
         Some(end)
     }
 
-    /// Rounds that are missing where the next one is `next`.
+    /// Records the rounds `first..next` as lost, if there are any.
     fn lost(&mut self, file: u64, at: u64, first: u64, next: u64) {
         if first < next {
             self.damage.push(Damage { file, at, what: DamageKind::Rounds { first, last: next - 1 } });

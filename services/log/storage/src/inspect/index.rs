@@ -1,4 +1,4 @@
-//! The index as it lies on a disk: what a start would go by.
+//! Reads the flushed state of an index, as a starting node would see it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,24 +13,23 @@ use crate::index::{
 };
 use crate::volume::ReplayPoint;
 
-/// See the module. The default is that of a node that has none: its next start makes it anew.
+/// A snapshot of an on-disk index. The default represents a missing index, which the next start rebuilds.
 #[derive(Debug, Default)]
 pub struct StoredIndex {
-    /// Its format; none: there is no index.
+    /// The format number; `None` if there is no index.
     pub format: Option<u32>,
-    /// How far each shard is applied.
+    /// The applied mark of each shard.
     pub marks: BTreeMap<ShardId, AppliedMark>,
-    /// What each lane adds up to.
     pub lanes: BTreeMap<Lane, LaneState>,
-    /// Where a start begins to read the volume; none: with its first file.
+    /// The point at which recovery starts; `None` to start at the first file.
     pub replay_point: Option<ReplayPoint>,
 }
 
 impl StoredIndex {
-    /// Reads the index of a folder as it was flushed last.
+    /// Reads the index in `dir` as of its last flush.
     ///
     /// # Errors
-    /// Those for which a start would refuse it.
+    /// Fails whenever a start would reject the index.
     pub fn read(folder: &Path) -> Result<Self, IndexError> {
         // RocksDB names its current manifest in this file, from the first open on.
         if !folder.join("CURRENT").exists() {
@@ -49,7 +48,7 @@ impl StoredIndex {
     }
 }
 
-/// Opening an index may write its format. Here that is forgotten: whoever starts the node does it.
+/// Discards writes, because opening an index may write its format and only a real start should do that.
 struct ReadOnly(RocksKeyValue);
 
 impl KeyValue for ReadOnly {

@@ -1,7 +1,7 @@
-//! What lies on a node's disk, for people whose node does not start.
+//! Inspects a node's volume and index read-only, to diagnose a node that does not start.
 //!
-//! In: the folders of a volume and of its index, whoever has them. Out: what is stored there, and what a start would find. Must never change
-//! anything, and never judge by rules of its own: those are recovery's.
+//! The directories may be in use by another process. Inspection changes nothing and applies only recovery's rules, so
+//! it reports what a start would find.
 
 mod contents;
 mod finished;
@@ -22,23 +22,22 @@ use crate::disk::{Disk, ReadOnlyDisk};
 use crate::identity::{DiskIdentity, Secret};
 use crate::volume::{Recovered, ScannedFile, VolumeError, file_name, file_number, survey};
 
-/// A volume, read to its end.
+/// The result of reading a whole volume.
 #[derive(Debug)]
 pub struct StoredVolume {
-    /// What is in it.
     pub contents: Contents,
-    /// What a start would find: it passes files of which the index has everything.
+    /// Recovery result of a normal start, which skips files that the index fully covers.
     pub start: Recovered,
-    /// What it would find if it passed none.
+    /// Recovery result if no file is skipped.
     pub all: Recovered,
 }
 
 impl StoredVolume {
-    /// Reads a volume. `index` is to be read before, so that it is not ahead where a node writes both. `read` hears how many bytes were read
-    /// since it was called last.
+    /// Reads a volume. Read `index` first, so that it is not ahead of the volume if a node is writing both.
+    /// `on_progress` receives the bytes read since its last call.
     ///
     /// # Errors
-    /// Those for which a start would refuse it.
+    /// Fails whenever a start would reject the volume.
     pub fn read(
         disk: &Arc<ReadOnlyDisk>,
         index: &StoredIndex,
@@ -64,20 +63,20 @@ impl StoredVolume {
     }
 }
 
-/// The numbers of the files of a volume, rising.
+/// Returns the volume's file numbers in ascending order.
 ///
 /// # Errors
-/// The system's.
+/// Fails on an I/O error.
 pub fn files(disk: &ReadOnlyDisk) -> io::Result<Vec<u64>> {
     let mut numbers: Vec<u64> = disk.list()?.iter().filter_map(|name| file_number(name)).collect();
     numbers.sort_unstable();
     Ok(numbers)
 }
 
-/// Reads one file of a volume, entry by entry.
+/// Reads every entry of one volume file.
 ///
 /// # Errors
-/// The system's.
+/// Fails on an I/O error.
 pub fn scan(disk: &ReadOnlyDisk, secret: &Secret, number: u64) -> io::Result<ScannedFile> {
     let file = disk.open(&file_name(number))?;
     let len = file.len()?;

@@ -1,4 +1,4 @@
-//! What can go wrong with a volume.
+//! Error types for opening, writing and reading a volume.
 
 use std::io;
 
@@ -10,21 +10,21 @@ use crate::frame::FrameError;
 use crate::identity::IdentityError;
 use crate::place::Place;
 
-/// Why a volume cannot be opened.
+/// An error from opening a volume.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
-    /// The folder's identity.
+    /// The directory's identity is missing or invalid.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The configuration makes no sense.
+    /// The configuration is invalid.
     #[error("volume configuration: {0}")]
     Config(&'static str),
     /// Written by a newer version of Meridian.
     #[error("{name} was written by a newer release ({what}): upgrade the node; nothing was written")]
     Newer {
-        /// The file.
+        /// The file name.
         name: String,
-        /// What is not known to this build.
+        /// The unsupported format or version.
         what: String,
     },
     /// The volume's files are gone.
@@ -36,25 +36,24 @@ pub enum VolumeError {
     /// No room for the first file.
     #[error("not enough disk space for a volume file: free some space, then restart the node")]
     NoSpace,
-    /// The disk fails.
+    /// A disk operation failed.
     #[error("cannot {action} {name}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// On which file.
+        /// The file name.
         name: String,
-        /// The disk's answer.
         source: io::Error,
     },
 }
 
-/// Why a round was not written.
+/// An error from writing a round.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// Nothing was acknowledged; may be tried again when there is room.
+    /// The disk is full. Nothing was acknowledged, and the write can be retried.
     #[error("the disk is full: free some space; writing resumes automatically")]
     NoSpace,
-    /// The disk failed: what it holds is unknown, so the process has to end. Never retried.
+    /// The disk failed and its contents are unknown, so the process must exit. Never retried.
     #[error("the disk failed and its contents are unknown, so this process must exit: {0}")]
     Fatal(#[source] io::Error),
     /// An entry that no file can hold. Nothing was written.
@@ -62,66 +61,59 @@ pub enum WriteError {
     TooLarge {
         /// The round's length.
         bytes: u64,
-        /// The longest that a file holds.
+        /// The maximum round length.
         max: u64,
     },
-    /// A frame that does not follow the last one of its shard: a bug of the caller. Nothing was written.
+    /// A frame does not follow the last one of its shard, which is a bug in the caller. Nothing was written.
     #[error(
         "shard {shard}: got frame {found} after {last}; a frame must follow the previous frame or a truncation"
     )]
     OutOfOrder {
-        /// The shard.
         shard: ShardId,
-        /// The last frame.
+        /// Seq of the shard's last frame.
         last: Seq,
-        /// The frame that was to be written.
+        /// Seq of the rejected frame.
         found: Seq,
     },
 }
 
-/// Why a place could not be read.
+/// An error from reading a frame.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The disk fails.
+    /// A disk read failed.
     #[error("cannot read {place:?}: {source}")]
     Io {
-        /// Where.
         place: Place,
-        /// The disk's answer.
         source: io::Error,
     },
     /// The bytes are damaged: quarantine the frame and fetch it elsewhere.
     #[error("the frame at {place:?} is damaged: {source}")]
     Damaged {
-        /// Where.
         place: Place,
-        /// What is wrong with it.
         source: FrameError,
     },
-    /// The place is in no file, or past what is synced.
+    /// The location is in an unknown file or beyond the synced data.
     #[error("{0:?} is outside the volume")]
     Outside(Place),
-    /// The file was released: what lived in it is elsewhere, and the index says where.
+    /// The file was released. The index has the new locations of its live frames.
     #[error("{0:?} was in a file that has been released")]
     Released(Place),
-    /// Another frame is there: the index is wrong about it.
+    /// The location holds a different frame, so the index is wrong.
     #[error("{place:?} holds frame {found_shard}:{found_seq}, not {shard}:{seq}")]
     Other {
-        /// Where.
         place: Place,
-        /// The shard that was asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// The seq that was asked for.
+        /// The requested seq.
         seq: Seq,
-        /// The shard that is there.
         found_shard: ShardId,
-        /// The seq that is there.
         found_seq: Seq,
     },
 }
 
 impl ReadError {
-    /// Whether it tells nothing about the frame: the process may open no more files for now, or the volume's folder was moved under it.
+    /// Returns whether the error says nothing about the frame itself: file descriptors ran out, the directory was
+    /// moved, or the file was released.
     pub fn is_passing(&self) -> bool {
         matches!(self, Self::Io { source, .. } if is_out_of_files(source) || FolderMoved::is_why(source))
             || matches!(self, Self::Released(_))

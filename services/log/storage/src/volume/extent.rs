@@ -1,8 +1,7 @@
-//! Reading many frames that lie one behind the other, for whoever reads everything.
+//! Reads many adjacent frames with one disk read, for full scans.
 //!
-//! In: the first and the last place. Out: frames whose CRCs were checked on this very read, of bytes that were read from the disk once
-//! for all of them. Must never make of an extent that cannot be read more than one try: what is wrong with a frame is found out by reading
-//! it alone.
+//! CRCs are checked on every frame read. An unreadable extent is not retried; its frames are read individually to find
+//! the fault.
 
 use bytes::Bytes;
 
@@ -12,18 +11,17 @@ use crate::aligned::{AlignedBuf, BLOCK, to_blocks};
 use crate::frame::Frame;
 use crate::place::Place;
 
-/// What lies between two places of a file: [`VolumeReader::extent`].
+/// A buffered byte range of a volume file, returned by [`VolumeReader::read_extent`].
 pub struct Extent {
     reader: VolumeReader,
     file: u64,
     at: u64,
-    /// None where the disk did not give it.
+    /// Empty if the read failed.
     bytes: Bytes,
 }
 
 impl VolumeReader {
-    /// Reads at once what lies from the beginning of one frame to the end of another behind it in the same file, past the page cache where
-    /// the system can.
+    /// Reads from the start of `first` to the end of `last`, in the same file, bypassing the page cache where possible.
     pub fn extent(&self, first: Place, last: Place) -> Extent {
         let at = first.at / BLOCK as u64 * BLOCK as u64;
         let end = last.at.saturating_add(u64::from(last.len));
@@ -31,7 +29,7 @@ impl VolumeReader {
         Extent { reader: self.clone(), file: first.file, at, bytes }
     }
 
-    /// Whole blocks of what is synced of a file.
+    /// Reads whole blocks from the synced part of a file.
     fn blocks(&self, file: u64, at: u64, end: u64) -> Option<Bytes> {
         let open = self.file(file)?;
         if at < BLOCK as u64 || end > open.synced() {
@@ -45,10 +43,10 @@ impl VolumeReader {
 }
 
 impl Extent {
-    /// The frame at a place.
+    /// Returns the frame at `location`.
     ///
     /// # Errors
-    /// As [`VolumeReader::read`].
+    /// Same as [`VolumeReader::read`].
     pub fn read(&self, place: Place) -> Result<Frame, ReadError> {
         match self.held(place).map(Frame::parse) {
             Some(Ok(frame)) => Ok(frame),

@@ -1,73 +1,72 @@
-//! A volume file's name and header block.
+//! Encodes the name and header block of a volume file.
 //!
-//! The header block, little endian, one [`BLOCK`]; zeros between the fields and the CRC:
+//! The header is one little-endian [`BLOCK`], with zeros between the fields and the CRC:
 //!
-//! | at | bytes | field |
+//! | offset | bytes | field |
 //! | --- | --- | --- |
 //! | 0 | 8 | `MRDNFILE` |
 //! | 8 | 4 | on-disk format version |
 //! | 12 | 4 | reserved: zero |
-//! | 16 | 8 | the file's number |
-//! | 24 | 8 | its generation |
-//! | 32 | 8 | the number of the first round in it |
-//! | 40 | 8 | its length |
-//! | 48 | 4 | how many runs of released files follow; format 2 |
-//! | 56 | 32 each | first and last file, first and last round of each run, rising |
-//! | 4092 | 4 | crc32c of bytes 0..4092, started from crc32c(secret) |
+//! | 16 | 8 | file number |
+//! | 24 | 8 | generation |
+//! | 32 | 8 | number of the first round |
+//! | 40 | 8 | file length |
+//! | 48 | 4 | number of released ranges (format 2) |
+//! | 56 | 32 each | first and last file, first and last round of each range, ascending |
+//! | 4092 | 4 | crc32c of bytes 0..4092, seeded with crc32c(secret) |
 //!
-//! Files are released once nothing in them is needed any more. The newest header says which: without that their rounds would be taken for lost.
-//! So a header that names some is there twice, one block behind the other, and rounds begin after that. A volume of which nothing was ever
-//! released has format 1.
+//! The newest header lists all released files; without it their rounds would appear lost. Such a header is therefore
+//! stored twice, in consecutive blocks, before the first round. A volume that has never released a file uses format 1.
 //!
-//! A file may be made of a released one. What that has left is of another generation, which is free space: the generation is the file's number,
-//! and no number is given twice.
+//! A released file may be recycled. Its old contents have another generation and count as free space, because the
+//! generation is the file number and numbers are never reused.
 
 use super::released::{RUN_BYTES, RUNS_MAX, Released};
 use crate::aligned::{AlignedBuf, BLOCK};
 use crate::disk::DiskFile;
 use crate::identity::{DISK_FORMAT, Secret};
 
-/// Of headers that name released files.
+/// Format version of headers that list released files.
 const RELEASING_FORMAT: u32 = 2;
 const RELEASED_AT: usize = 56;
 const _: () = assert!(RELEASED_AT + RUNS_MAX * RUN_BYTES <= CRC_AT, "all runs have room");
 
-/// How often such a header is there.
+/// Number of copies of a header that lists released files.
 const COPIES: usize = 2;
 const MAGIC: &[u8; 8] = b"MRDNFILE";
 const CRC_AT: usize = BLOCK - 4;
 
-/// The first block of a volume file, or the first two. They are synced before the file gets its name.
+/// The header in the first one or two blocks of a volume file. It is synced before the file gets its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileHeader {
-    /// The file's number: its identity in places.
+    /// The file number, as used in frame locations.
     pub number: u64,
-    /// Which use of these bytes this is: rounds of another generation are free space. The file's number.
+    /// Distinguishes reuses of the file; rounds of another generation are free space. Equal to `number`.
     pub generation: u64,
     /// The round that caused the roll. All before it were synced by then.
     pub first_round: u64,
     /// The file's length in bytes.
     pub len: u64,
-    /// The files before it that are no longer there.
+    /// The earlier files that have been released.
     pub released: Released,
 }
 
-/// Why a block is no header.
+/// An error from decoding a file header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileHeaderError {
-    /// Its CRC fails.
+    /// The header is corrupt.
     Damaged,
     /// Written by a newer version of Meridian.
     Newer(u32),
 }
 
 impl FileHeader {
-    /// What the file begins with.
+    /// Encodes all copies of the header.
     pub fn blocks(&self, secret: &Secret) -> Vec<u8> {
         self.encode(secret).repeat(self.copies())
     }
 
-    /// Where the file's rounds begin.
+    /// Returns the offset of the file's first round.
     pub fn end(&self) -> u64 {
         (self.copies() * BLOCK) as u64
     }
@@ -76,10 +75,10 @@ impl FileHeader {
         if self.released.is_empty() { 1 } else { COPIES }
     }
 
-    /// The header of file `number` in what that begins with: the first copy that is whole.
+    /// Returns the first intact header of file `number` at the start of `bytes`.
     ///
     /// # Errors
-    /// [`FileHeaderError`].
+    /// See [`FileHeaderError`].
     pub fn find(bytes: &[u8], secret: &Secret, number: u64) -> Result<Self, FileHeaderError> {
         let mut copies = bytes.chunks(BLOCK).take(COPIES).map(|block| Self::decode(block, secret));
         let is_told = |copy: &Result<Self, FileHeaderError>| match copy {
@@ -89,14 +88,14 @@ impl FileHeader {
         copies.find(is_told).unwrap_or(Err(FileHeaderError::Damaged))
     }
 
-    /// As [`FileHeader::find`], of a file on the disk. None: there is none that can be read.
+    /// Like [`FileHeader::find`], but reads from disk. `None` if no copy is readable.
     pub(super) fn read(file: &dyn DiskFile, secret: &Secret, number: u64) -> Option<Self> {
         let mut blocks = AlignedBuf::zeroed(COPIES * BLOCK);
         file.read_at_uncached(blocks.bytes_mut(), 0).ok()?;
         Self::find(blocks.bytes(), secret, number).ok()
     }
 
-    /// One block's bytes.
+    /// Encodes one copy of the header.
     pub fn encode(&self, secret: &Secret) -> [u8; BLOCK] {
         let mut block = [0u8; BLOCK];
         block[..8].copy_from_slice(MAGIC);

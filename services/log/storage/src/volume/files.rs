@@ -1,7 +1,7 @@
-//! The files of a volume as readers see them, of which a bounded number is open.
+//! Tracks a volume's files for readers and keeps a bounded number of them open.
 //!
-//! In: numbers of files, and how far each is synced. Out: bytes. A node has a file for each 64 MiB that it holds, so at some terabytes more
-//! than a process may open. Must never take a lack of descriptors for damage.
+//! A node has one file per 64 MiB, so a few terabytes exceed the file descriptor limit. Running out of descriptors is
+//! never treated as damage.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -15,8 +15,8 @@ use parking_lot::{Mutex, RwLock};
 use super::file::file_name;
 use crate::disk::{Disk, DiskFile};
 
-/// This part of the descriptors that the process may have is for volume files that are read, within these bounds: to open one again takes
-/// microseconds, and a connection that finds none left is refused.
+/// The cache uses 1/32 of the descriptor limit, within the bounds below. Reopening a file takes microseconds, whereas a
+/// connection without a descriptor is rejected.
 const PART: u64 = 32;
 const LEAST: u64 = 16;
 const MOST: u64 = 128;
@@ -24,13 +24,12 @@ const MOST: u64 = 128;
 /// The files of a volume, by number.
 pub(super) struct Files {
     known: RwLock<BTreeMap<u64, Arc<VolumeFile>>>,
-    /// Those that were removed while this process runs.
+    /// Files removed since this process started.
     removed: RwLock<BTreeSet<u64>>,
     open: Arc<OpenFiles>,
 }
 
 impl Files {
-    /// None yet.
     pub fn new(disk: Arc<dyn Disk>) -> Self {
         let allowed = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
         let most = (allowed / PART).clamp(LEAST, MOST) as usize;
@@ -41,13 +40,14 @@ impl Files {
         }
     }
 
-    /// One more, of which so many bytes are synced.
+    /// Registers a file whose first `synced` bytes are durable.
     pub fn add(&self, number: u64, synced: u64) {
         let file = VolumeFile { number, end: AtomicU64::new(synced), open: Arc::clone(&self.open) };
         self.known.write().insert(number, Arc::new(file));
     }
 
-    /// One that was released. Who reads from it still does so to the end. Whether nobody does: then its bytes may become others.
+    /// Unregisters a released file; reads in progress complete. Returns whether it has no readers, and so can be
+    /// reused.
     pub fn remove(&self, number: u64) -> bool {
         self.removed.write().insert(number);
         let file = self.known.write().remove(&number);
@@ -61,27 +61,26 @@ impl Files {
         self.removed.read().contains(&number)
     }
 
-    /// All of them with how far they are synced, rising; the one that is written is the last.
+    /// Returns each file's number and synced length in ascending order. The last is the current file.
     pub fn all(&self) -> Vec<(u64, u64)> {
         self.known.read().values().map(|file| (file.number(), file.synced())).collect()
     }
 
-    /// One that was added.
     pub fn get(&self, number: u64) -> Option<Arc<VolumeFile>> {
         self.known.read().get(&number).cloned()
     }
 
-    /// The one that is written.
+    /// Returns the file that is being written.
     pub fn last(&self) -> Option<Arc<VolumeFile>> {
         self.known.read().last_key_value().map(|(_, file)| Arc::clone(file))
     }
 
-    /// How many bytes are synced in all of them.
+    /// Returns the total synced length of all files.
     pub fn synced_bytes(&self) -> u64 {
         self.known.read().values().map(|file| file.synced()).sum()
     }
 
-    /// Those that are open to be read, added or not.
+    /// Returns the cache of read handles, which also serves unregistered files.
     pub fn open(&self) -> &OpenFiles {
         &self.open
     }
@@ -96,17 +95,14 @@ pub(super) struct VolumeFile {
 }
 
 impl VolumeFile {
-    /// Its number in the volume.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// The end of what is synced.
     pub fn synced(&self) -> u64 {
         self.end.load(Ordering::Acquire)
     }
 
-    /// What is before this is synced.
     pub fn set_synced(&self, end: u64) {
         self.end.store(end, Ordering::Release);
     }
@@ -119,21 +115,21 @@ impl VolumeFile {
     /// As [`DiskFile::read_at_uncached`].
     pub fn read_at_uncached(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
         let file = self.open.get(self.number)?;
-        // It may take a descriptor of its own.
+        // An uncached read may open an extra descriptor.
         self.open.sparing(|| file.read_at_uncached(buf, at))
     }
 }
 
-/// The volume files that are open to be read: those that were used last.
+/// An LRU cache of read handles to volume files.
 pub(super) struct OpenFiles {
     disk: Arc<dyn Disk>,
     most: usize,
-    /// The one that was used last is at the end.
+    /// Open files, most recently used last.
     held: Mutex<VecDeque<(u64, Arc<dyn DiskFile>)>>,
 }
 
 impl OpenFiles {
-    /// A file, opened if it is not open.
+    /// Returns a handle to the file, opening it if necessary.
     pub fn get(&self, number: u64) -> io::Result<Arc<dyn DiskFile>> {
         if let Some(file) = self.used(number) {
             return Ok(file);
@@ -142,7 +138,7 @@ impl OpenFiles {
         let mut held = self.held.lock();
         held.push_back((number, Arc::clone(&file)));
         let closed = if held.len() > self.most { held.pop_front() } else { None };
-        // Whoever reads from it still closes it in the end.
+        // An evicted file stays open until its last reader drops it.
         drop(held);
         drop(closed);
         Ok(file)
@@ -157,7 +153,7 @@ impl OpenFiles {
         Some(file)
     }
 
-    /// Does what takes a descriptor; where the process has none left, again once those here are closed.
+    /// Runs `open`. If the process is out of descriptors, closes the cached files and retries once.
     pub fn sparing<T>(&self, mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         match open() {
             Err(error) if is_out_of_files(&error) => {
@@ -171,7 +167,7 @@ impl OpenFiles {
     }
 }
 
-/// Whether the process, or the machine, may open no more files for now: that says nothing about the disk.
+/// Returns whether the process or system is out of file descriptors, which is not a disk fault.
 pub(super) fn is_out_of_files(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(|code| [Errno::EMFILE, Errno::ENFILE].contains(&Errno::from_raw(code)))
 }
@@ -183,7 +179,7 @@ mod tests {
     use super::*;
     use crate::disk::{SimDisk, Watch, WatchedDisk};
 
-    /// A process that may have so many files open.
+    /// Simulates a limit on open files.
     struct Few {
         open: AtomicUsize,
         allowed: usize,
@@ -224,7 +220,7 @@ mod tests {
                 assert_eq!(u64::from_le_bytes(read), number);
                 assert!(few.open.load(Ordering::Relaxed) <= most.min(allowed));
             }
-            // What was used last is still open.
+            // The most recently used files are still open.
             let last: Vec<u64> = files.open.held.lock().iter().map(|(number, _)| *number).collect();
             assert_eq!(last.last(), Some(&0));
             assert!(most < 4 || allowed < 4 || last.contains(&7), "{last:?}");

@@ -1,7 +1,7 @@
-//! A full disk lends the volume a file out of what is set aside, for whoever lets others go. Until there is room again only that is written to it.
+//! Lets compaction borrow a file from the reserve when the disk is full.
 //!
-//! In: entries that make room. Out: their places, synced. What waits for room goes on waiting. Must never let it take what was lent: there would be
-//! no more to lend.
+//! Until space is available again, the borrowed file accepts only entries that free space. Ordinary writes keep
+//! waiting; otherwise they would exhaust the reserve.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,27 +15,28 @@ use crate::record::{Entry, Promise, RECORD_BYTES};
 use crate::round::RoundBuilder;
 use crate::volume::WriteError;
 
-/// This part of a lent file stays free for the empty rounds with which processes begin.
+/// 1/16 of a borrowed file stays free for the empty rounds written at startup.
 const STARTS_PART: u64 = 16;
 
-/// Whether the file that is written to is lent.
+/// Whether the current file is borrowed from the reserve, and by which process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lent {
     No,
-    /// To an earlier process, as far as the disk tells.
+    /// Borrowed by an earlier process, as inferred from the disk.
     Before,
-    /// To this one, which gets no other.
+    /// Borrowed by this process, which may not borrow another.
     Now,
 }
 
 impl Lent {
-    /// Of the last file of a volume that is opened. One that is lent has no new frames, and the reserve lacks its room.
+    /// Infers the state of the last file when a volume is opened. A borrowed file has no new frames, and the reserve is
+    /// short.
     pub fn before(has_new_frames: bool, reserve: &Reserve) -> io::Result<Self> {
         Ok(if has_new_frames || reserve.leaves_room_for(0)? { Self::No } else { Self::Before })
     }
 }
 
-/// A round that waits for room.
+/// A staged round that is set aside while it waits for disk space.
 pub(super) struct Waiting {
     round: RoundBuilder,
     staged: Vec<Option<(u64, u32)>>,
@@ -45,10 +46,11 @@ pub(super) struct Waiting {
 }
 
 impl Volume {
-    /// Writes entries though other ones wait for room: in the file that is written to, or in one that is lent, if it `may_borrow`.
+    /// Writes entries ahead of a round that is waiting for space, using the current file or, if `may_borrow`, a
+    /// borrowed one.
     ///
     /// # Errors
-    /// [`WriteError`]. After [`WriteError::NoSpace`] some of them may have been written.
+    /// See [`WriteError`]. After [`WriteError::NoSpace`] some entries may have been written.
     pub(crate) fn write_beside(
         &mut self,
         entries: &[Entry],
@@ -77,7 +79,8 @@ impl Volume {
     }
 
     fn commit_beside(&mut self, places: &mut Vec<Option<Place>>, may_borrow: bool) -> Result<(), WriteError> {
-        // One file is lent for this and another to go on in. What is said before that has to fit into the first.
+        // One file is borrowed for compaction and another to roll to. The records written before that roll must fit in
+        // the first.
         let records = self.promises.len() + self.doubts.len() + 2 * self.tails.len();
         let to_say = padded_round((records * RECORD_BYTES) as u64) + self.config.file_bytes / STARTS_PART;
         let is_used_up = self.is_lent()? && !self.has_room_in_file(self.round.padded_len() + to_say);
@@ -94,12 +97,12 @@ impl Volume {
         }
     }
 
-    /// Refuses what makes no room, as long as the file that is written to is lent.
+    /// Rejects ordinary writes while the current file is borrowed.
     pub(crate) fn check_lent(&mut self) -> Result<(), WriteError> {
         if self.is_lent()? { Err(WriteError::NoSpace) } else { Ok(()) }
     }
 
-    /// Once there is room again, it is a file like any other.
+    /// Returns whether the current file is still borrowed. The loan ends once the disk has space again.
     fn is_lent(&mut self) -> Result<bool, WriteError> {
         if self.lent != Lent::No && self.stock.reserve().leaves_room_for(0).map_err(WriteError::Fatal)? {
             self.lent = Lent::No;

@@ -1,8 +1,8 @@
-//! The volume: one per node, shared by all its shards; the truth.
+//! The volume: a node's append-only store, shared by all its shards, and the source of truth.
 //!
-//! In: entries. Out: their places, once they are synced; after a restart, what stands. Single writer, synchronous, no
-//! threads, and no clock but to measure the disk: the simulation drives it directly. Must never write round n+1 before round n is
-//! synced, write a block that holds acknowledged bytes, or go on after a sync has failed.
+//! It has a single synchronous writer and no threads, and reads the clock only to time the disk, so the simulation can
+//! drive it directly. It never writes round n+1 before round n is synced, never rewrites a block with acknowledged
+//! bytes, and never continues after a failed sync.
 
 mod error;
 mod extent;
@@ -62,22 +62,22 @@ use replay_point::EMPTY_LOG;
 use spans::Spans;
 use survey::Found;
 
-/// Says that the folder has had volume files: without them it has lost data, and is not merely new.
+/// The marker shows that the directory had volume files, which distinguishes data loss from a new volume.
 use crate::identity::VOLUME_MADE as MADE;
 
-/// How many records are said again in a round.
+/// Maximum number of records rewritten per round when files are released.
 const RESTATED_AT_ONCE: usize = 1024;
 
-/// How a volume is laid out.
+/// Size settings of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeConfig {
-    /// The length of a new volume file, in bytes: whole blocks. A file takes entries up to three blocks less.
+    /// Size of a new volume file; a multiple of the block size. Up to three blocks are overhead.
     pub file_bytes: u64,
-    /// How much is gathered in one round, in bytes; a larger entry gets a round of its own.
+    /// Maximum bytes batched into one round. A larger entry gets its own round.
     pub max_round_bytes: usize,
-    /// How many files are kept ready that were written before, with zeros or as files that are released.
+    /// Number of prewritten (zeroed or recycled) files to keep ready.
     pub stock: usize,
-    /// How much room on the disk is never taken for volume files, in bytes: for index flushes and Raft. Most of it is set aside.
+    /// Disk space never used for volume files, left for index flushes and Raft. Most of it is held in reserve files.
     pub reserve_bytes: u64,
 }
 
@@ -106,20 +106,20 @@ impl VolumeConfig {
     }
 }
 
-/// Whether an entry became part of the round that is put together.
+/// The result of adding an entry to the pending round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Staged {
     Added,
-    /// The round is long enough as it is.
+    /// The round is full; the entry was not added.
     Full,
 }
 
-/// How long a round with entries took.
+/// The timing of a non-empty round.
 #[derive(Clone, Copy, Debug)]
 pub struct RoundTime {
-    /// To write it and to sync it.
+    /// Time to write and sync the round.
     pub whole: Duration,
-    /// To sync it.
+    /// Time spent in the sync alone.
     pub sync: Duration,
 }
 
@@ -127,7 +127,7 @@ pub struct RoundTime {
 #[derive(Clone, Copy, Debug)]
 struct Tail {
     seq: Seq,
-    /// Where that frame lies; none: a log that was truncated does not tell.
+    /// Location of the last frame; `None` if unknown, as after a truncation.
     place: Option<Place>,
 }
 
@@ -143,14 +143,14 @@ pub struct Volume {
     next_file: u64,
     next_round: u64,
     last_is_empty: bool,
-    /// Whether the file that is written to was made of what is set aside.
+    /// Whether the current file was borrowed from the reserve.
     lent: Lent,
     /// The last frame of each shard that has frames here.
     tails: HashMap<ShardId, Tail>,
     promises: BTreeMap<ShardId, Promise>,
-    /// Shards whose last promise damage may hide, until they promise again.
+    /// Shards whose last promise may have been lost to damage, until they promise again.
     promise_hidden: BTreeSet<ShardId>,
-    /// From where on shards are in doubt.
+    /// The first seq in doubt for each shard that has a doubt.
     doubts: BTreeMap<ShardId, Seq>,
     first_file: u64,
     /// The first round of each file, where it is known.
@@ -162,13 +162,13 @@ pub struct Volume {
     spans: Arc<Spans>,
     round: RoundBuilder,
     staged: Vec<Option<(u64, u32)>>,
-    /// Where a frame is known by where it begins in the round.
+    /// Tails of the pending round, with offsets relative to the start of the round.
     staged_tails: HashMap<ShardId, Tail>,
     staged_promises: Vec<Promise>,
     staged_doubts: Vec<(ShardId, Option<Seq>)>,
-    /// Hears of each round.
+    /// Called with the timing of each non-empty round.
     watch: Option<Box<dyn Fn(RoundTime) + Send>>,
-    /// Set by the first failure, for good.
+    /// The first fatal error. Once set, all writes fail.
     poison: Option<(io::ErrorKind, String)>,
 }
 
@@ -179,14 +179,13 @@ impl std::fmt::Debug for Volume {
 }
 
 impl Volume {
-    /// Opens the volume of a formatted folder ([`DiskIdentity::format`]), makes it if there is none, and recovers it.
-    /// `applied_from` tells up to where a shard's frames need not be listed.
+    /// Opens and recovers the volume in a formatted directory ([`DiskIdentity::format`]), creating it if needed. Frames
+    /// up to `applied_from` need not be listed.
     ///
-    /// When this returns, everything in [`Recovered`] is durable, and whatever was not acknowledged and is not in it is
-    /// gone for good.
+    /// On return, everything in [`Recovered`] is durable, and unacknowledged data outside it is permanently gone.
     ///
     /// # Errors
-    /// [`VolumeError`]. A folder that a newer version wrote is left as it was.
+    /// See [`VolumeError`]. A directory written by a newer version is left unchanged.
     pub fn open(
         disk: Arc<dyn Disk>,
         config: VolumeConfig,
@@ -195,11 +194,11 @@ impl Volume {
         Self::open_at(disk, config, None, applied_from)
     }
 
-    /// As [`Volume::open`], but reads no more than what comes after a replay point, if that is of this volume and all before it is
-    /// applied. Else it reads everything.
+    /// Like [`Volume::open`], but starts reading at `replay_point` if it belongs to this volume and everything before
+    /// it is applied.
     ///
     /// # Errors
-    /// As [`Volume::open`].
+    /// Same as [`Volume::open`].
     pub fn open_at(
         disk: Arc<dyn Disk>,
         config: VolumeConfig,
@@ -210,7 +209,7 @@ impl Volume {
         let folder =
             |action| move |source| VolumeError::Io { action, name: "the data directory".into(), source };
         let Found { identity, made, numbers, gone, released } = Found::on(&*disk)?;
-        // Names are like bytes: what is relied on below must be durable first.
+        // Recovery relies on the file names, so make them durable first.
         disk.sync_dir().map_err(folder("sync"))?;
         let outcome = Recovery::run(
             &disk,
@@ -221,7 +220,7 @@ impl Volume {
             applied_from,
             &|_, _| {},
         )?;
-        // The process that released them did not live to remove them.
+        // Remove files that an earlier process released but did not get to delete.
         for number in gone {
             let name = file_name(number);
             disk.remove(&name).map_err(|source| VolumeError::Io { action: "remove", name, source })?;
@@ -230,7 +229,7 @@ impl Volume {
         let stock = Stock::open(Arc::clone(&disk), config.file_bytes, config.reserve_bytes, config.stock)
             .map_err(folder("tidy"))?;
         let lent = Lent::before(outcome.has_new_frames, stock.reserve()).map_err(folder("measure"))?;
-        // What is applied or moved was here once: the log goes on after it, even where it is lost.
+        // Applied or moved frames once existed here, so the log continues after them even if they are lost.
         let tail = |(id, found): (&ShardId, &RecoveredShard)| {
             let last = found.last.map_or(Seq::ZERO, |header| header.last_seq());
             let listed = found.frames.last().map_or(Seq::ZERO, |(seq, _)| *seq);
@@ -277,7 +276,7 @@ impl Volume {
         Ok((volume, outcome.recovered))
     }
 
-    /// The first writes of a process: a file to write to, and the empty round at the end of the log.
+    /// Performs the startup writes: creates a file if needed and appends an empty round.
     fn begin(&mut self, made: bool) -> Result<(), VolumeError> {
         let failed = |error| match error {
             WriteError::NoSpace => VolumeError::NoSpace,
@@ -302,32 +301,30 @@ impl Volume {
         Ok(())
     }
 
-    /// Whose volume this is.
     pub fn identity(&self) -> &DiskIdentity {
         &self.identity
     }
 
-    /// How the volume is laid out.
     pub fn config(&self) -> &VolumeConfig {
         &self.config
     }
 
-    /// A reader of the volume, for any thread.
+    /// Returns a reader that can be used from any thread.
     pub fn reader(&self) -> VolumeReader {
         VolumeReader::new(Arc::clone(&self.files), Arc::clone(&self.spans), self.identity.secret)
     }
 
-    /// What recovery may begin at, as the volume grows.
+    /// Returns a handle to the replay points that the volume produces as it grows.
     pub fn replay_points(&self) -> ReplayPoints {
         self.replay_points.clone()
     }
 
-    /// Tells how long each round takes from now on. Nothing is written while `watch` runs.
+    /// Sets a callback that receives the timing of each round. Writing is blocked while it runs.
     pub fn watch_rounds(&mut self, watch: impl Fn(RoundTime) + Send + 'static) {
         self.watch = Some(Box::new(watch));
     }
 
-    /// The number that the next round gets. Those below are synced.
+    /// Returns the number of the next round. All earlier rounds are synced.
     pub fn next_round(&self) -> u64 {
         self.next_round
     }
@@ -341,10 +338,10 @@ impl Volume {
         Arc::clone(&self.stock)
     }
 
-    /// Writes the entries as one round and syncs it. The places are of the frames, `None` for records.
+    /// Writes the entries as one round and syncs it. Returns each frame's location, and `None` for records.
     ///
     /// # Errors
-    /// [`WriteError`]. After [`WriteError::Fatal`] every later call fails too; after any other nothing was written.
+    /// After [`WriteError::Fatal`] every later call fails too. After any other error nothing was written.
     pub fn write_round(&mut self, entries: &[Entry]) -> Result<Vec<Option<Place>>, WriteError> {
         let mut places = Vec::with_capacity(entries.len());
         let result = self.stage_all(entries).and_then(|()| self.commit(&mut places));
@@ -362,8 +359,8 @@ impl Volume {
         Ok(())
     }
 
-    /// Writes an empty round, which proves that the one before it was synced; nothing if that was empty itself. To be
-    /// called when nothing was written for 20 ms. Whether there was something to do.
+    /// Writes an empty round, which proves that the previous round was synced, unless that one was empty too. Call this
+    /// after 20 ms without writes. Returns whether a round was written.
     ///
     /// # Errors
     /// [`WriteError::Fatal`].
@@ -375,16 +372,16 @@ impl Volume {
         self.write_empty()
     }
 
-    /// Gives back a file that was released: it becomes a next one, or its room is free. To be called once nobody is to read it any more.
+    /// Reuses a released file as a spare, or deletes it. Call this once no new reads of it are expected.
     ///
     /// # Errors
-    /// The disk's. The next start tries again.
+    /// Fails on an I/O error. The next start retries.
     pub fn give_back(&self, file: u64) -> io::Result<()> {
         self.stock.give_back(file, self.files.remove(file))
     }
 
-    /// Removes what released files have left in those that are used again. To be called once these are not filled soon: events that are not kept
-    /// are to leave the disk.
+    /// Erases old data from recycled files. Call this when they will not be overwritten soon, so that deleted events
+    /// leave the disk.
     ///
     /// # Errors
     /// [`WriteError::Fatal`].
@@ -393,7 +390,7 @@ impl Volume {
         self.stock.forget_used()
     }
 
-    /// The same, but only in the file that is written to.
+    /// Erases old data from the current file only.
     pub(crate) fn forget_leftovers_in_file(&mut self) -> Result<(), WriteError> {
         self.check_poison()?;
         let result = self.clean_file();
@@ -407,24 +404,24 @@ impl Volume {
         let zeroed = current.file.zero(current.at, current.len.saturating_sub(current.at));
         match zeroed.and_then(|()| current.file.sync_data()) {
             Ok(()) => current.has_leftovers = false,
-            // Where even that takes room there is none. Whoever makes some must not be held up.
+            // Zeroing can itself need space. Ignore a full disk, so as not to block work that frees space.
             Err(error) if is_full(&error) => {}
             Err(error) => return Err(WriteError::Fatal(error)),
         }
         Ok(())
     }
 
-    /// Zero-writes files until the stock is complete.
+    /// Creates zeroed spare files until the pool is full.
     ///
     /// # Errors
-    /// [`WriteError::NoSpace`], which may pass, and [`WriteError::Fatal`].
+    /// [`WriteError::NoSpace`], which may be temporary, or [`WriteError::Fatal`].
     pub fn prepare(&mut self) -> Result<(), WriteError> {
         self.check_poison()?;
         let result = self.stock.fill(100);
         self.poisoned_by(result)
     }
 
-    /// Adds an entry to the round that [`Volume::commit`] writes, unless that is `limit` bytes long already.
+    /// Adds an entry to the round that [`Volume::commit`] writes, unless the round would exceed `limit` bytes.
     pub(crate) fn stage(&mut self, entry: &Entry, limit: usize) -> Result<Staged, WriteError> {
         self.check_poison()?;
         let len = entry.encoded_len();
@@ -441,7 +438,7 @@ impl Volume {
         match entry {
             Entry::Frame(frame) => {
                 let found = frame.header.seq;
-                // 0: all was truncated, or nothing was ever here; a copy may then begin anywhere.
+                // A tail of 0 means an empty or fully truncated log, which may start at any seq.
                 if let Some(last) = tail.filter(|last| *last > Seq::ZERO)
                     && found != last.next()
                 {
@@ -462,7 +459,7 @@ impl Volume {
             Entry::Moved(frame) => {
                 let at = self.round.push(entry);
                 let len = frame.encoded_len() as u32;
-                // The log's last frame is where recovery begins.
+                // Track the new location of the log's last frame, because replay points refer to it.
                 if tail == Some(frame.header.last_seq()) {
                     let place = Some(Place { file: 0, at, len });
                     self.staged_tails.insert(shard, Tail { seq: frame.header.last_seq(), place });
@@ -484,23 +481,22 @@ impl Volume {
         Ok(Staged::Added)
     }
 
-    /// Whether the last round is an empty one, which proves the one before it.
+    /// Returns whether the last round is empty, which proves that the one before it was synced.
     pub(crate) fn is_proven(&self) -> bool {
         self.last_is_empty
     }
 
-    /// Whether the file that is written to takes so many bytes more.
+    /// Returns whether the current file has space for `bytes` more bytes.
     pub(crate) fn has_room_in_file(&self, bytes: u64) -> bool {
         self.current.as_ref().is_some_and(|current| current.at + bytes < current.len)
     }
 
-    /// How many bytes are staged.
     pub(crate) fn staged_bytes(&self) -> usize {
         self.round.body_len()
     }
 
-    /// Writes and syncs what is staged, and appends the place of each entry to `places`. After
-    /// [`WriteError::NoSpace`] it is still staged, to be committed again.
+    /// Writes and syncs the staged round, and appends each entry's location to `locations`. After
+    /// [`WriteError::NoSpace`] the round stays staged for a retry.
     pub(crate) fn commit(&mut self, places: &mut Vec<Option<Place>>) -> Result<(), WriteError> {
         self.check_poison()?;
         if self.round.entries() == 0 {
@@ -535,7 +531,7 @@ impl Volume {
         Ok(())
     }
 
-    /// Forgets what is staged.
+    /// Discards the staged round.
     pub(crate) fn discard(&mut self) {
         self.round.clear();
         self.staged.clear();
@@ -548,7 +544,7 @@ impl Volume {
         WriteError::TooLarge { bytes: padded_round(body), max: longest_round(self.config.file_bytes) }
     }
 
-    /// Writes an empty round if the file has room for it. It has, after any round but an empty one.
+    /// Writes an empty round if the file has space, which it always has after a non-empty round.
     fn write_empty(&mut self) -> Result<bool, WriteError> {
         let room = self.current.as_ref().is_some_and(|current| current.at + BLOCK as u64 <= current.len);
         if !room {
@@ -560,7 +556,7 @@ impl Volume {
         Ok(true)
     }
 
-    /// Writes the round at the current position and syncs it. The file's number, and where the round starts.
+    /// Writes and syncs the round at the current position. Returns the file number and the round's offset.
     fn write_staged(&mut self) -> Result<(u64, u64), WriteError> {
         let Some(current) = &mut self.current else {
             return Err(WriteError::Fatal(io::Error::other("no file to write to")));
@@ -571,14 +567,14 @@ impl Volume {
             Ok(())
         };
         let bytes = self.round.seal(&self.identity.secret, current.generation, self.next_round, current.at);
-        // Or it would be written through the page cache, and nobody would notice.
+        // A misaligned write would silently go through the page cache.
         debug_assert!(current.at.is_multiple_of(BLOCK as u64) && bytes.as_ptr().align_offset(BLOCK) == 0);
         let begun = Instant::now();
         let written = zeroed.and_then(|()| current.file.write_at(bytes, current.at));
         if let Err(error) = &written
             && is_full(error)
         {
-            // A file system that copies on write. These blocks hold nothing that was acknowledged.
+            // A copy-on-write file system can run out of space here. These blocks hold no acknowledged data.
             return Err(WriteError::NoSpace);
         }
         let wrote = begun.elapsed();
@@ -601,7 +597,7 @@ impl Volume {
         Ok((number, start))
     }
 
-    /// Goes on in a new file. Its header is synced before it has its name, and its name before it has a round.
+    /// Switches to a new file. Its header is synced before the rename, and the rename before the first round.
     fn roll(&mut self) -> Result<(), WriteError> {
         let stocked = self.stock.take()?;
         self.roll_to(stocked)?;
@@ -633,7 +629,7 @@ impl Volume {
             other => other.map_err(WriteError::Fatal)?,
         }
         self.disk.sync_dir().map_err(WriteError::Fatal)?;
-        // Opened again by the name that it keeps.
+        // Reopen the file under its final name.
         let file =
             self.files.open().sparing(|| self.disk.open_for_rounds(&name)).map_err(WriteError::Fatal)?;
         let (number, at) = (header.number, header.end());
@@ -649,9 +645,10 @@ impl Volume {
         Ok(())
     }
 
-    /// What recovery may begin with in a new file, if everything before it is as the frames and promises here tell.
+    /// Returns the replay point at the start of a new file, or `None` if the volume is damaged or a tail's location is
+    /// unknown.
     fn replay_point_at(&self, header: &FileHeader) -> Option<ReplayPoint> {
-        // Also of what was truncated to nothing: who begins here is not to take its frames for those of a log that stands.
+        // Include fully truncated logs, so that recovery from this point does not treat their old frames as valid.
         let placed = |(shard, tail): (&ShardId, &Tail)| match tail.seq {
             Seq::ZERO => Some((*shard, EMPTY_LOG)),
             seq => Some((*shard, (seq, tail.place?))),
@@ -668,13 +665,15 @@ impl Volume {
         })
     }
 
-    /// Goes on in a new file, and lets files go that hold nothing which is needed any more: all that lives in them was stored again, and the
-    /// index that says so is durable. What other records said is said again before: each shard's last promise, where its log ends, its doubt,
-    /// and how far it is `applied`. `files`: each with the last round that was seen in it. They are for the caller to give back, once nobody reads
-    /// them. Those that cannot be released now are left out; without any, the volume only goes on in a new file.
+    /// Releases compacted files and rolls to a new file. Their live frames must have been rewritten, and the index
+    /// flushed.
+    ///
+    /// First rewrites each shard's last promise, log end, doubt and `applied` seq. `files` pairs each file with the
+    /// last round seen in it; if it is empty, the volume only rolls. Returns the files that could be released, which
+    /// the caller recycles once they have no readers.
     ///
     /// # Errors
-    /// [`WriteError`]. After [`WriteError::NoSpace`] nothing is released.
+    /// See [`WriteError`]. After [`WriteError::NoSpace`] nothing is released.
     pub fn release(
         &mut self,
         files: &[(u64, u64)],
@@ -683,7 +682,7 @@ impl Volume {
         self.check_poison()?;
         let (mut released, mut gone) = (self.released.clone(), Vec::new());
         for &(file, last_round) in files {
-            // What a round held that was not seen was not stored again; and of a promise that damage hides nothing can be said again.
+            // Frames in an unseen round were not rewritten, and a promise hidden by damage cannot be rewritten.
             let rounds = self.rounds_of(file).filter(|rounds| rounds.1 == last_round);
             if self.promise_hidden.is_empty() && rounds.is_some_and(|rounds| released.add(file, rounds)) {
                 gone.push(file);
@@ -692,7 +691,7 @@ impl Volume {
         if gone.is_empty() && !files.is_empty() {
             return Ok(gone);
         }
-        // What waits for room on a full disk goes on waiting.
+        // A round that is waiting for disk space keeps waiting.
         let waiting = self.set_aside();
         let done = self.release_beside(released, applied);
         self.take_up(waiting);
@@ -726,13 +725,13 @@ impl Volume {
         self.roll_to_release().inspect_err(|_| self.released = before)
     }
 
-    /// Files that are to be settled though they live: there is hardly any room to say which others were released, and without these it is said
-    /// with less.
+    /// Returns files to compact although they are live. The header has almost no space left for released ranges, and
+    /// releasing these files merges two ranges.
     pub fn in_the_way(&self) -> Option<RangeInclusive<u64>> {
         self.released.between_closest()
     }
 
-    /// The last frame of each shard's log; 0 where all was truncated. Of a shard that is not among them nothing is known.
+    /// Returns the last seq of each known shard's log; 0 if it was fully truncated.
     pub fn ends(&self) -> BTreeMap<ShardId, Seq> {
         self.tails.iter().map(|(shard, tail)| (*shard, tail.seq)).collect()
     }
@@ -747,7 +746,7 @@ impl Volume {
         self.poisoned_by(rolled)
     }
 
-    /// The rounds of a file that is not written any more; none: they are not known.
+    /// Returns the first and last round of a sealed file, or `None` if they are unknown.
     fn rounds_of(&self, file: u64) -> Option<(u64, u64)> {
         let first = *self.first_rounds.get(&file)?;
         if self.current.as_ref().is_none_or(|current| current.number == file) {

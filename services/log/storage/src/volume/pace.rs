@@ -1,37 +1,37 @@
-//! How fast a file is written with zeros while the volume is written to.
+//! Paces the zeroing of spare files according to the volume's write rate.
 //!
-//! In: what the volume takes, and what is left until the file is to be ready. Out: how long to wait before the next part. At full speed the disk
-//! has nothing left for rounds, and whoever waits for one waits for 100 ms. Must never leave a file unfinished that is needed next, as far as
-//! the rate at which the files fill tells.
+//! Zeroing at full speed would delay rounds by about 100 ms. The pace is just enough to finish each file before it is
+//! expected to be needed.
 
 use std::time::Duration;
 
-/// Slower than this, in bytes a second, it is not written: a burst is to find files ready.
+/// Minimum zeroing rate, so that spare files are ready for a burst.
 const LEAST: f64 = 8e6;
-/// The rate is that of the last moments: what is older counts less and less.
+/// Time constant of the write rate's exponential moving average.
 const REMEMBERED: Duration = Duration::from_millis(250);
 
-/// How fast the volume is written, in bytes a second.
+/// The volume's recent write rate, in bytes per second.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FillRate {
     rate: f64,
 }
 
 impl FillRate {
-    /// So many bytes more were written in that time.
+    /// Records that `bytes` were written in `elapsed`.
     pub fn wrote(&mut self, bytes: u64, within: Duration) {
         let now = bytes as f64 / within.as_secs_f64().max(1e-6);
         let part = 1.0 - (-within.as_secs_f64() / REMEMBERED.as_secs_f64()).exp();
         self.rate += (now - self.rate) * part;
     }
 
-    /// How fast to write a file of which `missing` bytes are missing, and which is to be ready once `left` bytes more are written to the volume.
+    /// Returns the rate, in bytes per second, that zeroes `remaining_bytes` before the volume takes
+    /// `bytes_until_needed` more.
     pub fn speed(self, missing: u64, left: u64) -> f64 {
         let in_time = self.rate * missing as f64 / (left as f64).max(1.0);
         in_time.max(LEAST)
     }
 
-    /// How long to wait after a part of a file that `took` so long; at most `duty` percent of the time are for writing.
+    /// Returns the pause after zeroing one chunk. At most `duty_percent` of the time is spent writing.
     pub fn pause(self, part: u64, took: Duration, missing: u64, left: u64, duty: u32) -> Duration {
         let due = Duration::from_secs_f64(part as f64 / self.speed(missing, left));
         due.saturating_sub(took).max(took * (100 - duty.min(100)) / duty.max(1))
@@ -45,8 +45,8 @@ mod tests {
     const FILE: u64 = 64 << 20;
     const PART: u64 = 256 << 10;
 
-    /// Zero-writes a file that is needed after `left` bytes, while the volume takes so many a second, on a disk of 1 GB/s. How long that takes,
-    /// and which part of the disk's time.
+    /// Simulates zeroing a file on a 1 GB/s disk while the volume is written at `rate`. Returns the seconds taken and
+    /// the fraction of disk time used.
     fn write(rate: f64, left: u64) -> (f64, f64) {
         let took = Duration::from_secs_f64(PART as f64 / 1e9);
         let (mut filling, mut seconds, mut busy) = (FillRate::default(), 0.0, 0.0);

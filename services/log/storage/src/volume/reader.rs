@@ -1,6 +1,6 @@
-//! Reading frames by place.
+//! Reads frames from a volume by location.
 //!
-//! In: places. Out: frames whose CRCs were checked on this very read. Must never serve bytes that are not synced.
+//! CRCs are checked on every read, and unsynced bytes are never returned.
 
 use std::io;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use crate::frame::{FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameHead
 use crate::identity::Secret;
 use crate::place::Place;
 
-/// A round is not to wait for a whole file.
+/// Files are scanned in chunks, so that a round does not wait behind a whole-file read.
 const SCANNED_AT_ONCE: usize = 1024 * 1024;
 
-/// Reads frames from a volume, from any thread, beside the writer.
+/// Reads frames from a volume on any thread, concurrently with the writer.
 #[derive(Clone)]
 pub struct VolumeReader {
     files: Arc<Files>,
@@ -35,28 +35,27 @@ impl std::fmt::Debug for VolumeReader {
 }
 
 impl VolumeReader {
-    /// The most that is read at once by [`VolumeReader::by_spans`].
+    /// Maximum size of one span read.
     pub const SPAN_BYTES_MAX: u64 = SPAN_MAX;
 
-    /// Of a volume with files of that length.
     pub(super) fn new(files: Arc<Files>, spans: Arc<Spans>, secret: Secret) -> Self {
         Self { files, spans, secret }
     }
 
-    /// The volume's files with how many bytes each has, rising; the last one is still written.
+    /// Returns each file's number and length in ascending order. The last file is still being written.
     pub fn all_files(&self) -> Vec<(u64, u64)> {
         self.files.all()
     }
 
-    /// Reads a file no more: it was released, and is to be given back. Whether nobody is still reading it.
+    /// Stops serving reads from a released file. Returns whether no read is in progress.
     pub fn forget(&self, number: u64) -> bool {
         self.files.remove(number)
     }
 
-    /// Reads all entries of a file that is not written any more, past the page cache. None: there is no such file.
+    /// Reads all entries of a sealed file, bypassing the page cache. `None` if the file does not exist.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on an I/O error.
     pub fn scan(&self, number: u64) -> io::Result<Option<ScannedFile>> {
         let Some(file) = self.files.get(number) else { return Ok(None) };
         let end = to_blocks(file.synced());
@@ -69,12 +68,12 @@ impl VolumeReader {
         Ok(Some(ScannedFile::of(bytes.bytes(), &self.secret, number)))
     }
 
-    /// How much of a file is read at once by [`VolumeReader::by_spans`], in bytes, from a multiple of itself on.
+    /// Returns the span size in bytes. Spans start at multiples of this size.
     pub fn span_bytes(&self) -> u64 {
         self.spans.len
     }
 
-    /// How many parts of files [`VolumeReader::by_spans`] has in memory.
+    /// Returns the number of spans in memory.
     pub fn spans_held(&self) -> usize {
         self.spans.held()
     }
@@ -87,56 +86,55 @@ impl VolumeReader {
         self.files.get(number)
     }
 
-    /// Reads the frame at a place.
+    /// Reads the frame at `location`.
     ///
     /// # Errors
-    /// [`ReadError`]: the disk's, a damaged frame, or a place outside what is synced.
+    /// Fails on an I/O error, a corrupt frame, or a location outside the synced data.
     pub fn read(&self, place: Place) -> Result<Frame, ReadError> {
         self.read_by(place, |file, buf, at| file.read_at(buf, at))
     }
 
-    /// As [`VolumeReader::read`], but what the disk holds, past the page cache where the system can: for verification.
+    /// Like [`VolumeReader::read`], but bypasses the page cache where possible, for verification.
     ///
     /// # Errors
-    /// As [`VolumeReader::read`].
+    /// Same as [`VolumeReader::read`].
     pub fn read_uncached(&self, place: Place) -> Result<Frame, ReadError> {
         self.read_by(place, |file, buf, at| file.read_at_uncached(buf, at))
     }
 
-    /// As [`VolumeReader::read`], and refuses any frame but the one that the caller looks for. What comes from an index
-    /// is read so.
+    /// Like [`VolumeReader::read`], but checks the frame's shard and seq. Use this for locations from the index.
     ///
     /// # Errors
-    /// As [`VolumeReader::read`], and [`ReadError::Other`].
+    /// Same as [`VolumeReader::read`], and [`ReadError::WrongFrame`].
     pub fn read_expecting(&self, place: Place, shard: ShardId, seq: Seq) -> Result<Frame, ReadError> {
         let frame = self.read(place)?;
         expect(frame.header, place, shard, seq).map(|()| frame)
     }
 
-    /// Where the volume ends: the number of its newest file, and how far that is synced. It moves with whatever is written.
+    /// Returns the newest file's number and synced length, which advance with every write.
     pub fn end(&self) -> (u64, u64) {
         self.files.last().map_or((0, 0), |file| (file.number(), file.synced()))
     }
 
-    /// How many bytes the volume holds. Files that were made ahead are not counted.
+    /// Returns the bytes stored in the volume, excluding spare files.
     pub fn stored_bytes(&self) -> u64 {
         self.files.synced_bytes()
     }
 
-    /// Has what follows in memory before [`VolumeReader::by_spans`] asks for it: to be called while what was read is used.
+    /// Prefetches the next spans. Call this while processing the previous read.
     pub fn read_ahead(&self) {
         self.spans.read_ahead(|file| self.file(file));
     }
 
-    /// Gives back the memory of [`VolumeReader::by_spans`], if nothing was read so since the last time.
+    /// Frees the span cache if it has not been used since the last call.
     pub fn forget_unused(&self) {
         self.spans.forget_unused();
     }
 
-    /// [`VolumeReader::read_expecting`] past the page cache.
+    /// Like [`VolumeReader::read_expecting`], but bypasses the page cache.
     ///
     /// # Errors
-    /// As [`VolumeReader::read_expecting`].
+    /// Same as [`VolumeReader::read_expecting`].
     pub fn read_expecting_uncached(
         &self,
         place: Place,
@@ -147,10 +145,10 @@ impl VolumeReader {
         expect(frame.header, place, shard, seq).map(|()| frame)
     }
 
-    /// Reads the header of the frame at a place alone: its chain stands even where its payload is damaged.
+    /// Reads only a frame's header, whose chain is valid even if the payload is damaged.
     ///
     /// # Errors
-    /// As [`VolumeReader::read_expecting`].
+    /// Same as [`VolumeReader::read_expecting`].
     pub fn header_expecting(&self, place: Place, shard: ShardId, seq: Seq) -> Result<FrameHeader, ReadError> {
         let head = Place { len: FRAME_HEADER_BYTES as u32, ..place };
         let bytes = self.bytes(head, |file, buf, at| file.read_at(buf, at))?;

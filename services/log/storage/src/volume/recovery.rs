@@ -1,12 +1,9 @@
-//! Recovery: from the bytes of a volume to what stands.
+//! Recovers a volume: finds each shard's frames, the next write position and any damage. It never writes.
 //!
-//! In: a disk. Out: what each shard has, where the next round goes, and what is damaged. It writes nothing: a folder
-//! that it refuses is left as it was.
-//!
-//! Round n+1 is written only after round n is synced. So a header of round n+1, or a file that was rolled to, proves
-//! that all rounds up to n were whole on the disk once: if one is not now, that is corruption, and what can be told of
-//! it is kept and the rest reported. Only where nothing follows was a write cut off: that round was never acknowledged,
-//! and goes as a whole.
+//! Round n+1 is written only after round n is synced, so the header of round n+1, or of a later file, proves that all
+//! rounds up to n were once intact. If one of them is no longer intact, that is corruption: readable entries are kept
+//! and the rest is reported. A bad round with nothing after it is a torn write; it was never acknowledged and is
+//! discarded whole.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,66 +26,59 @@ use crate::place::Place;
 use crate::record::{Promise, RECORD_BYTES, RECORD_KIND_MIN, Record, RecordError};
 use crate::round::{ROUND_HEADER_BYTES, RoundError, RoundHeader, Seed};
 
-/// What recovery found.
+/// The result of recovering a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
-    /// What each shard has.
     pub shards: BTreeMap<ShardId, RecoveredShard>,
     /// The last promise of each shard.
     pub promises: BTreeMap<ShardId, Promise>,
-    /// What is damaged; empty on a sound disk.
+    /// All damage found; empty on a healthy disk.
     pub damage: Vec<Damage>,
-    /// Some of the damage hides what it held: promises, truncations and shards that turn up nowhere else may have been there.
+    /// Damage made some entries unidentifiable, so promises, truncations or whole shards may have been lost.
     pub hidden: bool,
-    /// How many whole rounds were read.
+    /// Number of intact rounds read.
     pub rounds: u64,
-    /// How many files were not read, for the index has all that is in them.
+    /// Number of files not read because the index fully covers them.
     pub files_passed: usize,
-    /// The round that was cut off by the end of the last process, if any: it was never acknowledged.
+    /// The unacknowledged round that the last process was writing when it stopped, if any.
     pub torn: Option<TornTail>,
 }
 
-/// A last round that was not whole.
+/// A final round that was only partly written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TornTail {
-    /// In which file.
     pub file: u64,
-    /// Where it began.
+    /// Byte offset of the round in the file.
     pub at: u64,
-    /// How long it was to be, as far as that is known.
+    /// The round's intended length, as far as it is known.
     pub bytes: u64,
 }
 
-/// A range of a volume that was whole on the disk once and is not now.
+/// A part of the volume that was once intact on disk and is now corrupt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// In which file.
     pub file: u64,
-    /// From which byte.
+    /// Byte offset at which the damage starts.
     pub at: u64,
-    /// What was there.
     pub what: DamageKind,
 }
 
-/// What was there before it was damaged.
+/// The kind of structure that is damaged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DamageKind {
-    /// A file's header block. The rounds in the file were read none the less.
+    /// A file's header block. The file's rounds were still read.
     FileHeader,
-    /// Rounds of which nothing can be told, the file that held them included.
+    /// A range of rounds that is completely unreadable, possibly because their file is missing.
     Rounds {
-        /// The first of them.
         first: u64,
-        /// The last of them.
         last: u64,
     },
-    /// A round whose header is whole.
+    /// A round with an intact header and damaged entries.
     Round {
-        /// Its number.
         number: u64,
-        /// The frames in it that are damaged. The other ones are kept.
+        /// The damaged frames. The round's other frames are kept.
         frames: Vec<(ShardId, Seq)>,
-        /// Whether there were entries of which nothing can be told.
+        /// Whether some entries could not be identified.
         hidden: bool,
     },
 }
@@ -112,36 +102,36 @@ impl fmt::Display for Damage {
     }
 }
 
-/// Where the next round goes.
+/// The position at which the next round is written.
 pub(super) struct Position {
     pub number: u64,
     pub generation: u64,
     pub file: Arc<dyn DiskFile>,
     pub at: u64,
     pub len: u64,
-    /// Behind that there may be what released files have left.
+    /// The rest of the file may hold old data from before it was recycled.
     pub has_leftovers: bool,
 }
 
 pub(super) struct Outcome {
     pub recovered: Recovered,
     pub files: Arc<Files>,
-    /// `None`: roll to a new file first.
+    /// `None` if the volume must roll to a new file first.
     pub position: Option<Position>,
     pub next_round: u64,
     pub last_is_empty: bool,
-    /// The last file has frames that were not stored before.
+    /// The last file holds new frames, not only rewritten ones.
     pub has_new_frames: bool,
     /// The first round of each file, as far as that is known.
     pub first_rounds: BTreeMap<u64, u64>,
     pub released: Released,
 }
 
-/// Something that is no whole round, until it is known whether a round follows.
+/// Bytes that are not an intact round. They count as damage only if a later round follows.
 struct Pending {
     file: u64,
     at: u64,
-    /// A round whose header is whole, and what there is of its entries.
+    /// The header and remaining body of a round whose header is intact.
     bad: Option<(RoundHeader, Vec<u8>)>,
 }
 
@@ -150,20 +140,20 @@ pub(super) struct Recovery<'a> {
     files: Files,
     replay: Replay<'a>,
     recovered: Recovered,
-    /// The number of the next whole round.
+    /// Number of the next expected round.
     expected: u64,
     pending: Option<Pending>,
     last_is_empty: bool,
-    /// Of the file that is read.
+    /// Whether the file being read holds new frames.
     has_new_frames: bool,
     first_rounds: BTreeMap<u64, u64>,
     released: Released,
-    /// Sees each file that is read, and its bytes.
+    /// Called with the number and contents of each file read.
     onlooker: &'a dyn Fn(u64, &[u8]),
 }
 
 impl<'a> Recovery<'a> {
-    /// Reads the files `numbers` (rising) of a volume; from `replay_point` on where that holds.
+    /// Reads the files in `numbers` (ascending), starting at `replay_point` if that is valid.
     pub fn run(
         disk: &Arc<dyn Disk>,
         secret: &'a Secret,
@@ -204,10 +194,10 @@ impl<'a> Recovery<'a> {
         Ok(this.finish(position))
     }
 
-    /// Takes the files before a replay point as read, if they are there and it is of this volume. None: something is not as it says.
+    /// Skips the files before a replay point. Returns `None` if the point does not match this volume's files.
     fn pass(&mut self, replay_point: &ReplayPoint, numbers: &[u64]) -> Option<()> {
         let count = numbers.iter().position(|number| *number == replay_point.file)?;
-        // Of those that the replay point knows none is missing but what was released since.
+        // Every file that the replay point covers must exist, unless it has since been released.
         let known =
             (replay_point.first_file..=replay_point.file).filter(|file| !self.released.has_file(*file));
         if !known.eq(numbers[..=count].iter().copied()) {
@@ -241,14 +231,14 @@ impl<'a> Recovery<'a> {
         Some(())
     }
 
-    /// The header of a file that has it and its length.
+    /// Returns the file's header if it is intact and matches the file's length.
     fn header(&self, number: u64) -> Option<FileHeader> {
         let file = self.files.open().get(number).ok()?;
         let header = FileHeader::read(&*file, self.secret, number)?;
         (file.len().ok()? == header.len).then_some(header)
     }
 
-    /// Reads a file; where the next round would go if it is the last one.
+    /// Replays one file, and returns the write position to use if it is the last.
     fn file(&mut self, number: u64, buf: &mut AlignedBuf) -> Result<Option<Position>, VolumeError> {
         let name = file_name(number);
         let io = |action| {
@@ -283,7 +273,7 @@ impl<'a> Recovery<'a> {
             Some(pending) => pending.at,
             None => buf.len() as u64,
         };
-        // A file that has lost its end is read, but no longer written.
+        // A truncated file is read but no longer written.
         let whole = header.len == len;
         let (generation, len) = (header.generation, header.len);
         let mut rest = buf.bytes().chunks(BLOCK).skip(at as usize / BLOCK);
@@ -291,7 +281,8 @@ impl<'a> Recovery<'a> {
         Ok(whole.then_some(Position { number, generation, file, at, len, has_leftovers }))
     }
 
-    /// Reads a file whose header is damaged. The file was rolled to, so all before it was synced; its generation is its number.
+    /// Replays a file whose header is damaged. Its existence proves that all earlier rounds were synced, and its
+    /// generation equals its number.
     fn headless(&mut self, number: u64, bytes: &[u8]) -> Result<(), VolumeError> {
         let mut blocks = bytes.chunks_exact(BLOCK).zip(0u64..);
         let is_round = |(block, i): (&[u8], u64)| {
@@ -331,7 +322,8 @@ impl<'a> Recovery<'a> {
                     self.hide();
                 }
                 if damage != (Vec::new(), false) {
-                    // Damaged before it was written, in memory: the round's CRC is right and an entry's is not.
+                    // The round's CRC matches but an entry's does not, so the entry was corrupted in memory before the
+                    // write.
                     let what =
                         DamageKind::Round { number: header.number, frames: damage.0, hidden: damage.1 };
                     self.damaged(file, at as u64, what);
@@ -348,7 +340,7 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// The least number that a round found from here on may have.
+    /// Returns the lowest number that the next round found may have.
     fn next_number(&self) -> u64 {
         match &self.pending {
             Some(Pending { bad: Some((header, _)), .. }) => header.number + 1,
@@ -356,19 +348,20 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Round `number`, or a roll for it, was found at (file, at): all rounds before it were synced.
+    /// Handles finding round `number`, or the file rolled for it. All earlier rounds were synced, so any that are bad
+    /// or absent are damage.
     fn proven(&mut self, number: u64, file: u64, at: u64) {
         let mut from = (file, at);
         if let Some(pending) = self.pending.take() {
             from = (pending.file, pending.at);
-            // A round whose number the next file uses again failed to be written, and was never acknowledged.
+            // If the next file reuses a round's number, that round's write failed and was never acknowledged.
             if let Some((header, body)) = pending.bad.filter(|(header, _)| header.number < number) {
                 self.hide_rounds(header.number, from);
                 let body_at = pending.at + ROUND_HEADER_BYTES as u64;
                 let seed = Seed::new(self.secret, header.generation);
                 let told = Told::by_damaged(&header, seed, &body);
-                // The header is whole, so no entry is of a newer version than the round was when it was replayed
-                // last; an entry that claims to be is damage.
+                // The round header is intact and of a supported version, so an entry that claims a newer version is
+                // damage.
                 let (frames, mut hidden) =
                     self.entries(pending.file, body_at, &body, told).unwrap_or((Vec::new(), true));
                 hidden |= told == Told::Some;
@@ -383,7 +376,7 @@ impl<'a> Recovery<'a> {
         self.hide_rounds(number, from);
     }
 
-    /// Reports the rounds from the expected one up to `before` as lost without a trace, but for those that were released.
+    /// Reports the rounds from the expected one up to `before` as lost, except for released ones.
     fn hide_rounds(&mut self, before: u64, (file, at): (u64, u64)) {
         while self.expected < before {
             if let Some(last) = self.released.last_with(self.expected) {
@@ -406,8 +399,9 @@ impl<'a> Recovery<'a> {
         self.recovered.damage.push(Damage { file, at, what });
     }
 
-    /// Walks the entries of a round by their own headers. The damaged frames, and whether the walk had to stop: also where what a released file
-    /// has left may be in the place of an entry, unless that is news of its shard.
+    /// Replays a round's entries by following their headers. Returns the damaged frames and whether the walk stopped
+    /// early. It also stops at an entry that may be stale data of a recycled file, unless the entry advances its
+    /// shard's log.
     fn entries(
         &mut self,
         file: u64,
@@ -417,7 +411,7 @@ impl<'a> Recovery<'a> {
     ) -> Result<(Vec<(ShardId, Seq)>, bool), VolumeError> {
         let mut damaged = Vec::new();
         let mut at = 0;
-        // What the record before has announced.
+        // The frame announced by the preceding Moved record.
         let mut moved: Option<(ShardId, Seq)> = None;
         let newer = |what: String| VolumeError::Newer { name: file_name(file), what };
         let is_mixed = told == Told::Some && !self.released.is_empty();
@@ -437,7 +431,7 @@ impl<'a> Recovery<'a> {
                     return Ok((damaged, true));
                 }
                 let len = header.frame_len();
-                // The round's CRC covers the payload too: one pass over the bytes is enough where it is right.
+                // The round's CRC covers the payloads, so they need no second pass if it matched.
                 let good =
                     told == Told::All || crc32c::crc32c(&rest[FRAME_HEADER_BYTES..len]) == header.payload_crc;
                 if !good {
@@ -458,7 +452,7 @@ impl<'a> Recovery<'a> {
             } else {
                 match Record::decode(rest) {
                     Ok(_) if is_mixed => return Ok((damaged, true)),
-                    // Its frame is to follow, and nothing else.
+                    // A Moved record must be followed by its frame.
                     Ok(_) if moved.is_some() => return Ok((damaged, true)),
                     Ok(Record::Moved { shard, seq }) => moved = Some((shard, seq)),
                     Ok(record) => self.replay.record(record, &read),
@@ -473,7 +467,7 @@ impl<'a> Recovery<'a> {
 
     fn finish(mut self, position: Option<Position>) -> Outcome {
         if let Some(position) = &position {
-            // Nothing follows what is pending: it was cut off. Readers must not see it.
+            // No round follows the suspect range, so it is a torn write. Readers must not see it.
             if let Some(Pending { bad: Some((header, _)), .. }) = &self.pending {
                 let (file, at) = (position.number, position.at);
                 self.recovered.torn = Some(TornTail { file, at, bytes: header.padded_len() });
@@ -482,8 +476,8 @@ impl<'a> Recovery<'a> {
                 open.set_synced(position.at);
             }
         } else {
-            // The last file is not written any more, so what is pending in it will not be overwritten either. Were it
-            // taken for torn now, the next file would prove it damaged later: say so at once.
+            // The last file will not be written again, so its suspect range is never overwritten. The next file would
+            // later prove it damaged, so report it as damage now.
             let next = self.next_number();
             self.proven(next, 0, 0);
         }
@@ -503,14 +497,15 @@ impl<'a> Recovery<'a> {
     }
 }
 
-/// Reads a header that replay has met before. What cannot be read is as if it were not there: the log then begins anew.
+/// Re-reads a frame header. An unreadable header is treated as absent, so the log starts afresh.
 fn read_header(files: &Files, place: Place) -> Option<FrameHeader> {
     let mut bytes = [0u8; FRAME_HEADER_BYTES];
     files.get(place.file)?.read_at_uncached(&mut bytes, place.at).ok()?;
     FrameHeader::decode(&bytes).ok()
 }
 
-/// The longest round that a file of `len` bytes takes: its header, which may be two blocks, and one block for an empty round stay free.
+/// Returns the longest round that fits in a file of `len` bytes, leaving two blocks for the header and one for an empty
+/// round.
 pub(super) fn longest_round(len: u64) -> u64 {
     (len - len % BLOCK as u64).saturating_sub(3 * BLOCK as u64)
 }

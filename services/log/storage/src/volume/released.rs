@@ -1,17 +1,15 @@
-//! Which files of a volume were released, and which rounds went with them.
-//!
-//! In: files that are released. Out: whether a file or a round that is missing may be. Must never say so of one that was not.
+//! Tracks which volume files, and which rounds, were released, so that their absence is not reported as damage.
 
 use std::ops::RangeInclusive;
 
-/// The length of a run in a header.
+/// Encoded size of one range in a file header.
 pub(super) const RUN_BYTES: usize = 32;
-/// So many runs have room there.
+/// Maximum number of ranges that fit in a file header.
 pub(super) const RUNS_MAX: usize = 126;
-/// Runs are joined once there is room for no more than so many.
+/// Ranges are merged once this few slots remain.
 const RUNS_LEFT: usize = 26;
 
-/// Files that follow each other, with their rounds.
+/// Consecutive released files and the rounds that they held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
     /// The first and the last file.
@@ -20,22 +18,20 @@ pub struct Run {
     pub rounds: (u64, u64),
 }
 
-/// All that were released, as runs that do not touch, rising.
+/// All released files, as sorted ranges that do not touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Released(Vec<Run>);
 
 impl Released {
-    /// Whether none was.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether a file was released.
     pub fn has_file(&self, number: u64) -> bool {
         self.0.iter().any(|run| (run.files.0..=run.files.1).contains(&number))
     }
 
-    /// Those of the files from `from` on, and before `to`, that were not released.
+    /// Returns the files in `from..to` that were not released.
     pub fn others(&self, from: u64, to: u64) -> Vec<RangeInclusive<u64>> {
         let (mut next, mut others) = (from, Vec::new());
         for (first, last) in self.0.iter().map(|run| run.files).filter(|files| files.0 < to) {
@@ -50,17 +46,18 @@ impl Released {
         others
     }
 
-    /// The last round of the run that a round was released with.
+    /// Returns the last round of the released range that contains `round`.
     pub(super) fn last_with(&self, round: u64) -> Option<u64> {
         self.0.iter().find(|run| (run.rounds.0..=run.rounds.1).contains(&round)).map(|run| run.rounds.1)
     }
 
-    /// The first released round from `round` on.
+    /// Returns the first round of the next range that starts at or after `round`.
     pub(super) fn next_from(&self, round: u64) -> Option<u64> {
         self.0.iter().map(|run| run.rounds.0).find(|first| *first >= round)
     }
 
-    /// The files between the two runs that are closest, where there is little room for more: once these are released too, they are one run.
+    /// If the list is nearly full, returns the files between the two closest ranges. Releasing them merges those
+    /// ranges.
     pub(super) fn between_closest(&self) -> Option<RangeInclusive<u64>> {
         if self.0.len() + RUNS_LEFT < RUNS_MAX {
             return None;
@@ -69,7 +66,7 @@ impl Released {
         between.min_by_key(|files| files.end() - files.start())
     }
 
-    /// Adds a file with its rounds. False: there is no room to say so, for now.
+    /// Adds a file with its rounds. Returns `false` if the list is full.
     pub(super) fn add(&mut self, file: u64, rounds: (u64, u64)) -> bool {
         let before = self.0.iter().position(|run| run.files.1 + 1 == file && run.rounds.1 + 1 == rounds.0);
         let after = self.0.iter().position(|run| file + 1 == run.files.0 && rounds.1 + 1 == run.rounds.0);

@@ -1,8 +1,7 @@
-//! What the entries of a volume add up to, shard by shard, in the order in which they were written.
+//! Replays a volume's entries in write order to reconstruct each shard's log.
 //!
-//! In: entries that were read, entries that are known to be lost, and the news that unknown ones are. Out: for each
-//! shard what stands, what is missing, and from where on it may be wrong. Must never guess in favour of what it has:
-//! a truncation or a frame may be in whatever could not be read.
+//! The result lists the valid frames, the missing ones, and the seq from which the log is uncertain. Replay is
+//! pessimistic: any unreadable range may have held a frame or a truncation.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -14,32 +13,30 @@ use crate::place::Place;
 use crate::record::{Promise, Record};
 use crate::seq_ranges::SeqRanges;
 
-/// A shard as a volume holds it.
+/// The recovered state of one shard's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredShard {
-    /// The header of the last frame. Its payload may be among what is missing.
+    /// The header of the last frame, whose payload may be missing.
     pub last: Option<FrameHeader>,
-    /// Where that frame lies.
     pub last_place: Option<Place>,
-    /// How far the log went when the last entry was written that tells: its last frame, or what it was truncated to.
+    /// The log's last seq according to its latest frame or truncation.
     pub end: Seq,
-    /// The frames after the mark that recovery was given, in order; those missing are left out.
+    /// The frames after the applied mark given to recovery, in order, excluding missing ones.
     pub frames: Vec<(Seq, Place)>,
-    /// Frames that are damaged, in order: quarantine them and fetch them elsewhere.
+    /// Damaged frames, in order. They must be quarantined and fetched from another replica.
     pub missing: Vec<RangeInclusive<Seq>>,
-    /// Damage may have hidden frames or truncations of this shard: from this seq on frames may be missing, or be others than
-    /// those stored last. Nothing from here on may be applied, and the shard answers a fence with "unsure", until
-    /// another copy has confirmed it. (The chain tells what is right.)
+    /// From this seq on, damage may have hidden frames or truncations, so frames may be missing or stale. Until another
+    /// replica confirms them by their chain, they must not be applied, and the shard answers a fence with "unsure".
     pub unsure_from: Option<Seq>,
-    /// How far the volume says that it is committed and was applied: the index may have forgotten some of it.
+    /// The seq up to which the log is recorded as committed and applied. The index may be behind it.
     pub applied: Seq,
-    /// A promise may be among what damage hides: frames that came after it may be of earlier epochs, and tell nothing of it.
+    /// Damage may have hidden a promise. Later frames do not reveal it, as they may be from earlier epochs.
     pub promise_hidden: bool,
-    /// Frames at or below that mark which were stored again, and where: an index that was not flushed since has to be told
-    /// anew.
+    /// New locations of rewritten frames at or below the applied mark. An index not flushed since must be updated
+    /// again.
     pub moved: Vec<(Seq, Place)>,
-    /// An earlier process has found frames from there on lost, which it may have reported as flushed, and was not done with
-    /// following a leader to the end of what those can have been.
+    /// An earlier process lost frames from this seq on that it may have reported as flushed, and had not yet caught up
+    /// with a leader past them.
     pub doubt: Option<Seq>,
 }
 
@@ -51,35 +48,35 @@ impl RecoveredShard {
     }
 }
 
-/// Reads a frame's header again: after a truncation the frame before it is the last.
+/// Re-reads a frame's header, to find the new last frame after a truncation.
 pub(super) type ReadHeader<'a> = &'a dyn Fn(Place) -> Option<FrameHeader>;
 
 pub(super) struct Replay<'a> {
     applied_from: &'a dyn Fn(ShardId) -> Seq,
     shards: BTreeMap<ShardId, Shard>,
     promises: BTreeMap<ShardId, Promise>,
-    /// `hidden` when a shard last promised.
+    /// The value of `hidden_count` at each shard's last promise.
     promised_at: BTreeMap<ShardId, u64>,
-    /// How often so far entries were hidden by damage.
+    /// Number of times that damage has hidden entries so far.
     hidden: u64,
 }
 
 struct Shard {
     applied: Seq,
-    /// The frames from `applied` on, and the last one before.
+    /// The frames after `applied`, and the last one at or before it.
     known: Vec<Known>,
     last: Option<FrameHeader>,
     end: Seq,
     missing: SeqRanges,
-    /// Frames stored again whose last place is good.
+    /// Rewritten frames whose latest copy is intact.
     moved: BTreeMap<Seq, (FrameHeader, Place)>,
     unsure_from: Option<Seq>,
     doubt: Option<Seq>,
     marked: Seq,
-    /// Frames that do not follow the one read before them. What they follow may have been stored again, and stand further on: a released file
-    /// told of the truncation between them.
+    /// Frames that do not chain to the frame read before them. Their real predecessor may have been rewritten later in
+    /// the volume, with the truncation between them recorded in a released file.
     loose: Vec<FrameHeader>,
-    /// `Replay::hidden` when this shard's last frame was read: whatever was hidden before cannot have followed it.
+    /// The hidden count when this shard's last frame was read. Entries hidden earlier cannot follow that frame.
     hidden: u64,
 }
 
@@ -101,19 +98,19 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// What came before is known: this is how a shard's log ended.
+    /// Starts a shard's log after a known last frame, taken from a replay point.
     pub fn begin_after(&mut self, header: FrameHeader, place: Place) {
         let shard = self.shard(header.shard_id());
         shard.known = vec![Known { seq: header.seq, place, good: true }];
         (shard.last, shard.end) = (Some(header), header.last_seq());
     }
 
-    /// What came before is known: a shard's log was truncated to nothing.
+    /// Starts a shard whose log was fully truncated before the replay point.
     pub fn begin_empty(&mut self, shard: ShardId) {
         self.shard(shard);
     }
 
-    /// Whether a frame is of a seq that its shard had not reached so far: one in a file that was released since is not.
+    /// Returns whether a frame's seq is beyond its shard's log so far. Stale frames in a recycled file never are.
     pub fn is_news(&self, header: &FrameHeader) -> bool {
         let known = self.shards.get(&header.shard_id());
         known.is_none_or(|shard| {
@@ -121,21 +118,21 @@ impl<'a> Replay<'a> {
         })
     }
 
-    /// Entries of unknown shards and kinds are lost at this point of the order.
+    /// Records that unidentified entries were lost at this point.
     pub fn hidden(&mut self) {
         self.hidden += 1;
     }
 
-    /// The next frame. `good`: its payload is whole; if not, it is known to be lost.
+    /// Adds the next frame. If `is_intact` is false, its payload is lost.
     pub fn frame(&mut self, header: FrameHeader, place: Place, good: bool, read: ReadHeader<'_>) {
         let hidden = self.hidden;
         self.shard(header.shard_id()).frame(header, place, good, hidden, read);
     }
 
-    /// The next frame is one that was stored again. `good`: its payload is whole; if not, it is lost once more.
+    /// Adds a rewritten frame. If `is_intact` is false, this copy is lost too.
     pub fn moved(&mut self, header: FrameHeader, place: Place, good: bool) {
         let shard = self.shard(header.shard_id());
-        // What waited for room may be written behind a checkpoint that stands for it, and for more.
+        // A frame that waited for disk space may be written after a checkpoint that already covers it.
         let before = shard.moved.range(..=header.seq).next_back().map(|(_, (known, _))| known);
         if before.is_some_and(|known| {
             known.kind == FrameKind::Checkpoint
@@ -144,7 +141,7 @@ impl<'a> Replay<'a> {
         }) {
             return;
         }
-        // A checkpoint takes the place of all that it stands for.
+        // A checkpoint replaces all the frames that it covers.
         shard.moved.retain(|seq, _| !(header.seq..=header.last_seq()).contains(seq));
         if good {
             shard.moved.insert(header.seq, (header, place));
@@ -166,12 +163,11 @@ impl<'a> Replay<'a> {
             doubt: None,
             marked: Seq::ZERO,
             loose: Vec::new(),
-            // A shard that first turns up after hidden damage may have begun in it.
+            // A shard first seen after hidden damage may have started inside it.
             hidden: 0,
         })
     }
 
-    /// The next record.
     pub fn record(&mut self, record: Record, read: ReadHeader<'_>) {
         match record {
             Record::Promise(promise) => {
@@ -184,7 +180,7 @@ impl<'a> Replay<'a> {
                 shard.truncate(from, read);
                 shard.end = from.prev();
                 if hidden > 0 {
-                    // What the log was truncated to was there, whatever a doubt before it answers for.
+                    // Frames before the truncation point existed, regardless of any earlier doubt.
                     let first = shard.last.map_or(Seq::ZERO, |last| last.last_seq()).next();
                     shard.lacks(first..=from.prev());
                 }
@@ -197,7 +193,7 @@ impl<'a> Replay<'a> {
                 let shard = self.shard(shard);
                 shard.marked = shard.marked.max(through);
             }
-            // Recovery hands its frame to `moved`.
+            // Recovery passes the following frame to `add_moved`.
             Record::Moved { .. } => {}
         }
     }
@@ -219,7 +215,7 @@ impl Shard {
         let seq = header.seq;
         let since_hidden = self.hidden < hidden;
         if self.last.is_some_and(|last| seq <= last.last_seq()) {
-            // Only a truncation lets a log go back, so one was among what is hidden.
+            // A log goes backwards only through a truncation, so one was hidden.
             self.truncate(seq, read);
         }
         match self.last {
@@ -230,16 +226,16 @@ impl Shard {
             }
             Some(last) => {
                 self.lacks(last.last_seq().next()..=seq.prev());
-                // Frames of one epoch come from one leader, which never truncates its own log: with the same epoch on
-                // both sides there was no truncation between them, and all before is right. What is applied was committed,
-                // and is never truncated; the chain from the applied mark on tells whether the rest follows.
+                // Frames of one epoch come from one leader, which never truncates its own log, so equal epochs rule
+                // out a truncation in the gap. Applied frames are never truncated, and the chain from the applied mark
+                // validates the rest.
                 if since_hidden && last.log_epoch != header.log_epoch && seq.prev() > self.applied {
                     self.unsure();
                 }
             }
             None => {
-                // The shard's first frame, or its first after a truncation of all: a copy may begin anywhere. Where anything was hidden
-                // before, what it lacks may have been there, and be applied.
+                // The first frame of an empty log may have any seq. But if entries were hidden, earlier frames may
+                // have existed and been applied.
                 let first = Seq::ZERO.next();
                 if hidden > 0 && first < seq {
                     self.lacks(first..=seq.prev());
@@ -251,7 +247,8 @@ impl Shard {
         }
         self.known.push(Known { seq, place, good });
         if good {
-            // A doubt is written again with each frame, also once the log was truncated below it.
+            // A doubt is rewritten with each frame, even after a truncation below it, so clear what it marked as
+            // missing.
             self.missing.remove(seq..=header.last_seq());
         } else {
             self.lacks(seq..=header.last_seq());
@@ -274,8 +271,8 @@ impl Shard {
         self.unsure_from = self.unsure_from.filter(|unsure| *unsure < from);
     }
 
-    /// Whoever wrote it had seen all damage before it, and answers for it: nothing of that makes the log unsure any more. (Damage
-    /// that came later, to what was before it, shows in what the log lacks.)
+    /// Applies a doubt record. Its writer had seen all earlier damage, so that damage no longer makes the log unsure.
+    /// Later damage to earlier data still shows up as missing frames.
     fn doubt(&mut self, from: Option<Seq>, hidden: u64) {
         let Some(from) = from else {
             // The replica has caught up with its leader. If that truncated its log, the doubt was about frames that no longer belong to it.
@@ -295,7 +292,7 @@ impl Shard {
         self.missing.insert(range);
     }
 
-    /// What is applied was committed, and nothing committed is ever truncated; all after it may have been.
+    /// Marks everything after the applied seq as unsure. Applied frames are committed and never truncated.
     fn unsure(&mut self) {
         let from = self.applied.next();
         self.unsure_from = Some(self.unsure_from.map_or(from, |unsure| unsure.min(from)));
@@ -306,8 +303,8 @@ impl Shard {
         let follows_moved = |header: &FrameHeader| {
             let before = moved.range(..header.seq).next_back().map(|(_, (before, _))| before);
             before.is_some_and(|before| {
-                // A checkpoint may stand for the frame as well, while its file is still there. It says nothing of the chain between the two, but
-                // with nothing hidden only a released file can have told of a truncation.
+                // A checkpoint may also cover the frame while its file still exists. That does not prove the chain,
+                // but if nothing is hidden, only a released file can have held the truncation.
                 (hidden == 0 && before.last_seq() >= header.seq)
                     || (before.last_seq() == header.seq.prev() && header.follows(before.chain))
             })
@@ -325,7 +322,7 @@ impl Shard {
             self.missing.remove(header.seq..=header.last_seq());
         }
         let mut last_place = self.last.and(self.known.last()).map(|known| known.place);
-        // Where all was stored again, and the files that had it are released, that is the log's end.
+        // If the last frames were rewritten and their original files released, the copies define the log's end.
         if let Some((header, place)) = self.moved.values().next_back()
             && header.last_seq() >= self.end
             && self.last.is_none_or(|last| last.last_seq() <= header.last_seq())

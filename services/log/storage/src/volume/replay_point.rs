@@ -1,12 +1,12 @@
-//! Where recovery may begin: at a volume file, before which nothing is left to be found out.
+//! Replay points let recovery start at a file instead of reading the whole volume.
 //!
-//! A [`ReplayPoint`] says what the files before one came to. It is made as the writer rolls to that file, and kept in the index once
-//! the index holds all frames before it; so it is durable only if they are, and an index that is lost takes it along. Must
-//! never be made of a volume in which anything is damaged, in doubt or stored again: there all is read.
+//! A [`ReplayPoint`] summarises all files before that file. It is created when the writer rolls, and saved in the index
+//! once all earlier frames are applied, so it is durable only if they are and is lost with the index. None is created
+//! while anything is damaged or in doubt; recovery then reads everything.
 //!
-//! Encoded, little endian: version u8 ‖ first file u64 ‖ file u64 ‖ generation u64 ‖ first round u64 ‖ number of tails u32 ‖ tails
-//! ‖ number of promises u32 ‖ promises, where a tail is shard ‖ seq u64 ‖ place file u64 ‖ at u64 ‖ len u32, a promise is
-//! shard ‖ epoch u64 ‖ boot u64, and a shard is origin u32 ‖ number u16.
+//! The encoding is little endian: version u8 ‖ first file u64 ‖ file u64 ‖ generation u64 ‖ first round u64 ‖ tail
+//! count u32 ‖ tails ‖ promise count u32 ‖ promises. A tail is shard ‖ seq u64 ‖ file u64 ‖ offset u64 ‖ len u32, a
+//! promise is shard ‖ epoch u64 ‖ boot u64, and a shard is origin u32 ‖ number u16.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,38 +20,39 @@ use crate::place::Place;
 use crate::record::Promise;
 
 const VERSION: u8 = 1;
-/// How many wait for the index: more than a disk fills files between two of its flushes. While it is that far behind, only some of them are kept.
+/// Maximum number of unsaved replay points; more than the files filled between two index flushes. Beyond it they are
+/// thinned out.
 const WAITING_MAX: usize = 256;
-/// Where a log ends that was truncated to nothing. A version that does not know of it finds no frame there, and reads everything.
+/// The tail of a fully truncated log. An older version finds no frame there and falls back to reading everything.
 pub(super) const EMPTY_LOG: (Seq, Place) = (Seq::ZERO, Place { file: 0, at: 0, len: 0 });
 
-/// What the volume files before one came to.
+/// A summary of all volume files before a given file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplayPoint {
     /// The first file of the volume.
     pub(super) first_file: u64,
-    /// The file from which on everything is read.
+    /// The file at which recovery starts.
     pub(super) file: u64,
-    /// Its generation.
+    /// Generation of `file`.
     pub(super) generation: u64,
-    /// The number of its first round.
+    /// Number of the first round in `file`.
     pub(super) first_round: u64,
-    /// The last frame of each shard before it, and where that lies; or [`EMPTY_LOG`].
+    /// Seq and location of each shard's last frame before `file`, or [`EMPTY_LOG`].
     pub(super) tails: BTreeMap<ShardId, (Seq, Place)>,
-    /// The last promise of each shard before it.
+    /// Each shard's last promise before `file`.
     pub(super) promises: BTreeMap<ShardId, Promise>,
 }
 
 impl ReplayPoint {
-    /// What the index keeps, if it keeps one that this version can read.
+    /// Loads the index's replay point, if it has one that this version can read.
     ///
     /// # Errors
-    /// The index cannot be read.
+    /// Fails if the index cannot be read.
     pub fn of(index: &Index) -> Result<Option<Self>, IndexError> {
         Ok(index.cursor(CursorKind::ReplayPoint, &[])?.and_then(|bytes| Self::decode(&bytes)))
     }
 
-    /// Whether all frames before it are applied.
+    /// Returns whether all frames before this point are applied.
     pub(super) fn is_covered(&self, applied: &dyn Fn(ShardId) -> Seq) -> bool {
         self.tails.iter().all(|(shard, (seq, _))| *seq <= applied(*shard))
     }
@@ -115,8 +116,10 @@ fn get_shard(bytes: &mut &[u8]) -> Option<ShardId> {
     Some(ShardId { origin, no: ShardNo(bytes.try_get_u16_le().ok()?) })
 }
 
-/// The replay points that a volume's writer has made and the index does not hold yet. While a replica holds frames that are not applied, none is
-/// covered: its node reads from the last one before on. Once these are truncated, the next one is.
+/// Replay points that the writer has created but the index has not saved.
+///
+/// While a replica holds unapplied frames, no later point is covered, so recovery starts at an earlier one. Once those
+/// frames are truncated, the next point is covered again.
 #[derive(Clone, Debug, Default)]
 pub struct ReplayPoints(Arc<Mutex<VecDeque<ReplayPoint>>>);
 
@@ -124,7 +127,8 @@ impl ReplayPoints {
     pub(super) fn made(&self, replay_point: ReplayPoint) {
         let mut waiting = self.0.lock();
         if waiting.len() == WAITING_MAX {
-            // The first ones may wait for what never comes, and the last ones for an index that is always behind: some of all stay.
+            // Retain every other point: the oldest may never be covered, and a lagging index may never reach the
+            // newest.
             let mut is_kept = false;
             waiting.retain(|_| {
                 is_kept = !is_kept;
@@ -134,16 +138,16 @@ impl ReplayPoints {
         waiting.push_back(replay_point);
     }
 
-    /// How many there are: files that the writer has begun and the index does not vouch for.
+    /// Returns the number of files started since the last saved replay point.
     pub fn waiting(&self) -> usize {
         self.0.lock().len()
     }
 
-    /// Has the index hold the last one of which it has applied everything. To be called before the index is flushed. Where
-    /// something `is_damaged`, which a read has found, it is to hold none: the next start reads everything.
+    /// Saves the latest fully applied replay point in the index. Call this before flushing it. If `is_damaged`, clears
+    /// the saved point instead, so that the next start reads everything.
     ///
     /// # Errors
-    /// The index cannot be read or written.
+    /// Fails if the index cannot be read or written.
     pub fn keep_in(&self, index: &Index, is_damaged: bool) -> Result<(), IndexError> {
         if is_damaged {
             self.0.lock().clear();
@@ -152,15 +156,15 @@ impl ReplayPoints {
         if self.0.lock().is_empty() {
             return Ok(());
         }
-        // The marks are written already, so they are durable no later than what is written now.
+        // The marks are already written, so they become durable no later than the replay point.
         let marks: BTreeMap<ShardId, Seq> =
             index.shards()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
         let applied = |shard: ShardId| marks.get(&shard).copied().unwrap_or(Seq::ZERO);
         let mut waiting = self.0.lock();
-        // One before it may tell of frames that were truncated since, and will never be covered.
+        // Search from the end: an earlier point may refer to truncated frames and never be covered.
         let last = waiting.iter().rposition(|replay_point| replay_point.is_covered(&applied));
         let last = last.and_then(|last| waiting.drain(..=last).next_back());
-        // Whoever rolls must not wait for the index.
+        // Release the lock so that a roll does not wait for the index.
         drop(waiting);
         match last {
             Some(replay_point) => index.put_cursor(CursorKind::ReplayPoint, &[], &replay_point.encode()),

@@ -1,8 +1,8 @@
-//! Room that is set aside on the disk for whoever must go on when it is full: the index's flushes and the Raft logs.
+//! Reserves disk space so that index flushes and Raft logs can continue when the disk is full.
 //!
-//! In: how much the disk has left. Out: files that hold nothing, and are given up one after the other once somebody else has taken the
-//! rest; made again when there is room. What is merely left free is anybody's, so that is the smaller part. Must never give up a piece while
-//! whoever fills the disk has not met its end: it would take that as well.
+//! Any process can take free space, so most of the reserve is held in empty files ("pieces"). They are deleted one at a
+//! time when the disk is full, and recreated when space returns. A piece is released only after the process filling the
+//! disk has hit the limit; otherwise it would take that space too.
 
 use std::io;
 use std::sync::Arc;
@@ -15,38 +15,38 @@ use crate::aligned::BLOCK;
 use crate::disk::{Disk, is_full};
 
 const NAME: &str = "reserve-";
-/// Tells whether the disk gives what it says to have: a quota is in no figure of it.
+/// Temporary file used to test an allocation, because free-space figures ignore quotas.
 const PROBE: &str = "reserve-probe";
-/// The reserve has so many parts, of which all but these few are files.
+/// The reserve is split into this many parts. All but `FREE_PARTS` of them are files.
 const PARTS: u64 = 8;
 const FREE: u64 = 2;
-/// Less than this part of a piece is nothing.
+/// The disk counts as full when less than 1/8 of a piece is free.
 const NOTHING: u64 = 8;
-/// How often the disk is looked at: seldom, while it has many times the reserve.
+/// Interval between free-space checks while the disk has many times the reserve available.
 const SELDOM: Duration = Duration::from_secs(1);
 const OFTEN: Duration = Duration::from_millis(50);
 const MUCH: u64 = 8;
-/// What a start needs before the volume is open: a boot's number, and what the databases write as they open.
+/// Space needed before the volume opens: the boot counter, and the databases' startup writes.
 const TO_START: u64 = 32 << 20;
 
-/// The reserve of a disk.
+/// Disk space held back for writes that must succeed on a full disk.
 pub struct Reserve {
     disk: Arc<dyn Disk>,
     bytes: u64,
     piece: u64,
-    /// How many pieces there are: those with the lowest numbers.
+    /// Number of existing pieces, which are numbered from zero.
     held: AtomicU64,
-    /// Held by who changes their number, and by who uses the room that one has left.
+    /// Held while adding or removing pieces, and while using the space of a released piece.
     changing: Mutex<()>,
-    /// The file system sets no room aside.
+    /// The file system does not support preallocation.
     is_unsupported: AtomicBool,
-    /// The disk has refused what it said to have.
+    /// The disk rejected a write despite reporting enough free space.
     is_misled: AtomicBool,
     over: Mutex<bool>,
     wake: Condvar,
 }
 
-/// What is to be done.
+/// The result of one check of the reserve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Make,
@@ -55,8 +55,8 @@ enum Step {
 }
 
 impl Reserve {
-    /// Takes over what an earlier process left, and makes what is missing if there is room. Where `most` is less than a piece would be, as of a
-    /// volume with small files, less is set aside and more only left free.
+    /// Adopts existing pieces and creates missing ones if there is space. If `max_piece_bytes` caps the piece size, as
+    /// with small volume files, the difference is left as free space.
     pub fn open(disk: Arc<dyn Disk>, bytes: u64, most: u64) -> io::Result<Self> {
         let piece = (bytes / PARTS).min(most) / BLOCK as u64 * BLOCK as u64;
         let names = pieces(&*disk)?;
@@ -85,7 +85,7 @@ impl Reserve {
         Ok(reserve)
     }
 
-    /// Whether so many bytes may be taken for the volume: then the reserve is whole, and stays so.
+    /// Returns whether the volume can take `bytes` more while the reserve stays complete.
     pub fn leaves_room_for(&self, bytes: u64) -> io::Result<bool> {
         self.restore()?;
         let held = self.held.load(Ordering::Acquire);
@@ -93,18 +93,18 @@ impl Reserve {
         Ok(is_whole && self.disk.available()? >= bytes.saturating_add(self.bytes - held * self.piece))
     }
 
-    /// How much has to become free until the volume may take so many bytes and the reserve is whole.
+    /// Returns how many bytes must be freed before the volume can take `bytes` with a complete reserve.
     pub fn missing_room(&self, bytes: u64) -> io::Result<u64> {
         let held = self.held.load(Ordering::Acquire) * self.piece;
         Ok(bytes.saturating_add(self.bytes - held).saturating_sub(self.disk.available()?))
     }
 
-    /// The disk has refused what it said to have: there is a quota.
+    /// Records that a quota applies: a write failed despite reported free space.
     pub fn was_misled(&self) {
         self.is_misled.store(true, Ordering::Relaxed);
     }
 
-    /// Lets the index write: it finds room, as long as there are pieces to be given up for it, and that becomes no piece again meanwhile.
+    /// Runs `write`, first releasing a piece if the disk is full. No piece is recreated while it runs.
     pub fn with_room<T>(&self, write: impl FnOnce() -> T) -> T {
         let _changing = self.changing.lock();
         if self.held.load(Ordering::Relaxed) > 0 && !self.gives(self.piece) {
@@ -113,7 +113,8 @@ impl Reserve {
         write()
     }
 
-    /// Gives up as much as it takes for so many bytes, for what frees more than that; nothing, if it could not give `spare` bytes after them.
+    /// Releases enough pieces to fit `bytes`, for a write that will free more. Fails without releasing any if `spare`
+    /// bytes would not remain.
     pub fn lend<T>(&self, bytes: u64, spare: u64, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let _changing = self.changing.lock();
         let most = self.disk.available()?.saturating_add(self.held.load(Ordering::Relaxed) * self.piece);
@@ -126,7 +127,7 @@ impl Reserve {
         write()
     }
 
-    /// Looks after the reserve until [`Reserve::end`].
+    /// Releases and recreates pieces as needed until [`Reserve::stop`] is called.
     pub fn keep(&self) {
         if self.piece == 0 {
             return;
@@ -148,7 +149,7 @@ impl Reserve {
                     let _changing = self.changing.lock();
                     self.give_up();
                 }
-                // Whoever writes the volume meets what is wrong with the disk, and ends the process.
+                // Ignore errors: the volume writer hits the same disk fault and ends the process.
                 Step::Make => _ = self.restore(),
                 Step::Nothing => {}
             }
@@ -156,7 +157,7 @@ impl Reserve {
         }
     }
 
-    /// Ends [`Reserve::keep`].
+    /// Stops [`Reserve::maintain`].
     pub fn end(&self) {
         *self.over.lock() = true;
         self.wake.notify_all();
@@ -170,7 +171,8 @@ impl Reserve {
         available < self.piece / NOTHING
     }
 
-    /// Where nothing was left at the last look either, whoever took it has met the end by now.
+    /// Decides the next action. If the disk was also full at the last check, the process that filled it has hit the
+    /// limit by now.
     fn step(&self, available: u64, was_nothing: bool) -> Step {
         let held = self.held.load(Ordering::Acquire);
         if held > 0 && was_nothing && self.is_nothing(available) {
@@ -187,9 +189,9 @@ impl Reserve {
         if is_much { SELDOM } else { OFTEN }
     }
 
-    /// Makes the pieces that are missing, as far as there is room for them beside what stays free.
+    /// Recreates missing pieces as far as space allows, leaving the free parts free.
     fn restore(&self) -> io::Result<()> {
-        // Somebody uses what one has left.
+        // Another thread is using the space of a released piece.
         let Some(_changing) = self.changing.try_lock() else { return Ok(()) };
         while self.step(self.disk.available()?, false) == Step::Make
             && !self.is_unsupported.load(Ordering::Relaxed)
@@ -208,14 +210,14 @@ impl Reserve {
         Ok(())
     }
 
-    /// Whether the disk has so many bytes, and gives them.
+    /// Returns whether `bytes` are available, testing with a real allocation if a quota applies.
     fn gives(&self, bytes: u64) -> bool {
         self.disk.available().is_ok_and(|available| available >= bytes)
             && (!self.is_misled.load(Ordering::Relaxed)
                 || self.allocate(PROBE, bytes).and_then(|()| self.disk.remove(PROBE)).is_ok())
     }
 
-    /// A file of so many bytes, or none.
+    /// Creates a preallocated file, and removes it on failure.
     fn allocate(&self, name: &str, bytes: u64) -> io::Result<()> {
         let made = self.disk.create(name).and_then(|file| file.allocate(bytes));
         made.inspect_err(|_| _ = self.disk.remove(name))
@@ -239,7 +241,7 @@ impl Reserve {
     }
 }
 
-/// Gives up what a start needs of the reserve, if the disk is full.
+/// Deletes pieces until the disk has enough free space for startup.
 pub(crate) fn make_room_to_start(disk: &dyn Disk) -> io::Result<()> {
     let mut pieces = pieces(disk)?;
     while disk.available()? < TO_START
@@ -254,7 +256,7 @@ fn piece_name(number: u64) -> String {
     format!("{NAME}{number}")
 }
 
-/// Their names, rising.
+/// Returns the names of the piece files, sorted.
 fn pieces(disk: &dyn Disk) -> io::Result<Vec<String>> {
     let mut names = disk.list()?;
     names.retain(|name| name.starts_with(NAME));
@@ -283,7 +285,7 @@ mod tests {
         assert!(reserve.leaves_room_for(BYTES).unwrap());
         assert!(!reserve.leaves_room_for(BYTES + 1).unwrap());
         assert_eq!([0, BYTES, BYTES + 1].map(|bytes| reserve.missing_room(bytes).unwrap()), [0, 0, 1]);
-        // Another program takes all that it gets.
+        // Another process fills the disk.
         let other = disk.create("other").unwrap();
         let left = disk.available().unwrap();
         other.write_at(&vec![1; left as usize], 0).unwrap();
@@ -292,7 +294,7 @@ mod tests {
         for piece in 1..=PARTS - FREE {
             reserve.with_room(|| {
                 assert_eq!(disk.available().unwrap(), PIECE);
-                // While it is used it is not taken back.
+                // The piece is not recreated while its space is in use.
                 assert!(!reserve.leaves_room_for(0).unwrap());
                 let table = disk.create(&format!("table-{piece}")).unwrap();
                 table.write_at(&vec![2; PIECE as usize], 0).unwrap();
@@ -315,7 +317,7 @@ mod tests {
         assert_eq!(reserve.step(nothing, true), Step::GiveUp);
         assert_eq!(reserve.step(PIECE, true), Step::Nothing);
         reserve.give_up();
-        // What was given up does not come back by itself: that takes more than it has freed.
+        // Recreating a piece needs more space than releasing it freed.
         assert_eq!(reserve.step(nothing + PIECE, false), Step::Nothing);
         assert_eq!(reserve.step((FREE + 1) * PIECE, false), Step::Make);
         reserve.held.store(0, Ordering::Relaxed);
@@ -335,7 +337,7 @@ mod tests {
         assert_eq!(open(&disk).held.load(Ordering::Relaxed), PARTS - FREE, "then it is made again");
     }
 
-    /// A quota is in no figure of the file system.
+    /// Free-space figures do not reflect quotas.
     #[test]
     fn where_the_disk_says_more_than_it_gives_it_is_tried() {
         let disk = SimDisk::new(1);

@@ -1,7 +1,6 @@
-//! A volume file, entry by entry, as it is: for whoever settles it, or looks at the volume of a node that does not start.
+//! Parses one volume file into rounds and entries, for compaction and inspection.
 //!
-//! In: a file's bytes. Out: its rounds, and what is whole in them. Must never decide what stands: that is recovery's, which knows the order of
-//! all files.
+//! A scan reports only what is intact. Recovery, which sees all files in order, decides which frames are valid.
 
 use meridian_types::ShardId;
 
@@ -13,53 +12,48 @@ use crate::place::Place;
 use crate::record::{RECORD_BYTES, RECORD_KIND_MIN, Record};
 use crate::round::{ROUND_HEADER_BYTES, RoundHeader, Seed};
 
-/// A volume file as it is.
+/// The parsed contents of a volume file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScannedFile {
-    /// Its header, or why there is none.
     pub header: Result<FileHeader, FileHeaderError>,
-    /// The rounds of its generation, in order.
+    /// The rounds of the file's current generation, in order.
     pub rounds: Vec<ScannedRound>,
 }
 
-/// A round whose header is whole.
+/// A round whose header is intact.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScannedRound {
-    /// Its header.
     pub header: RoundHeader,
-    /// Whether its entries are as they were written.
+    /// Whether the CRC of the entries matches.
     pub is_whole: bool,
-    /// What can be read of them.
+    /// The entries that could be parsed.
     pub entries: Vec<ScannedEntry>,
 }
 
 /// An entry of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScannedEntry {
-    /// A frame.
     Frame {
-        /// Its header.
         header: FrameHeader,
-        /// Where it lies.
         place: Place,
-        /// It was stored before, elsewhere.
+        /// Whether this is a rewritten copy of an earlier frame.
         is_moved: bool,
-        /// Its payload is as it was written.
+        /// Whether the payload is undamaged.
         is_whole: bool,
     },
-    /// A record, but for those that announce a frame.
+    /// Any record except Moved, which is reported as `is_moved` on its frame.
     Record(Record),
 }
 
 impl ScannedFile {
-    /// Reads the bytes of file `number`.
+    /// Parses the contents of file `number`.
     pub fn of(bytes: &[u8], secret: &Secret, number: u64) -> Self {
         let header = FileHeader::find(bytes, secret, number);
         let (generation, mut at) =
             header.as_ref().map_or((number, BLOCK), |header| (header.generation, header.end() as usize));
         let mut rounds = Vec::new();
         while at < bytes.len() {
-            // Those of another generation are what an earlier use of the bytes has left.
+            // Rounds of another generation are leftovers from before the file was recycled.
             let Ok(round) = RoundHeader::decode(&bytes[at..], secret, generation, at as u64) else {
                 at += BLOCK;
                 continue;
@@ -72,7 +66,6 @@ impl ScannedFile {
 }
 
 impl ScannedEntry {
-    /// The shard that it is of.
     pub fn shard(&self) -> ShardId {
         match self {
             Self::Frame { header, .. } => header.shard_id(),
@@ -88,12 +81,12 @@ impl ScannedEntry {
 }
 
 impl ScannedRound {
-    /// Where the next round begins.
+    /// Returns the offset at which the next round starts.
     pub fn end(&self) -> u64 {
         self.header.at + self.header.padded_len()
     }
 
-    /// How many of its entries cannot be told: their headers are damaged, or one before them is.
+    /// Returns the number of entries that cannot be parsed because their header, or an earlier one, is damaged.
     pub fn hidden(&self) -> u64 {
         u64::from(self.header.entries).saturating_sub(self.entries.len() as u64)
     }
@@ -108,7 +101,7 @@ impl ScannedRound {
     }
 }
 
-/// Walks the entries by their own headers, until one cannot be read.
+/// Parses entries by following their headers, until one is unreadable.
 fn entries(body: &[u8], body_at: u64, file: u64, sound: bool) -> Vec<ScannedEntry> {
     let (mut entries, mut at, mut is_moved) = (Vec::new(), 0, false);
     while let Some(kind) = body.get(at) {

@@ -1,7 +1,7 @@
-//! Reading many frames that lie close to each other.
+//! Reads nearby frames from cached spans of their file.
 //!
-//! In: places. Out: frames whose CRCs were checked on this very read, taken out of what lies around them. Must never make of a span that
-//! cannot be read more than one try: whatever is wrong with a frame is found out by reading it alone.
+//! CRCs are checked on every frame read. An unreadable span is not retried; its frames are read individually to find
+//! the fault.
 
 use bytes::{Bytes, BytesMut};
 use meridian_types::{Seq, ShardId};
@@ -11,25 +11,25 @@ use super::reader::{VolumeReader, expect};
 use crate::frame::{FRAME_HEADER_BYTES, Frame};
 use crate::place::Place;
 
-/// One read of many frames: [`VolumeReader::by_spans`].
+/// Reads a sequence of nearby frames; created by [`VolumeReader::span_reader`].
 pub struct SpanReader {
     reader: VolumeReader,
-    /// The spans that this read has met: file, number, and the bytes, if the disk gave them.
+    /// Spans used so far: file, span number, and the bytes if the read succeeded.
     met: Vec<(u64, u64, Option<Bytes>)>,
 }
 
 impl VolumeReader {
-    /// Reads many frames that lie close to each other, with what lies around them, which is then in memory for a while.
+    /// Returns a reader for many nearby frames, which reads and briefly caches the spans around them.
     pub fn by_spans(&self) -> SpanReader {
         SpanReader { reader: self.clone(), met: Vec::new() }
     }
 }
 
 impl SpanReader {
-    /// As [`VolumeReader::read_expecting`].
+    /// Like [`VolumeReader::read_expecting`], but reads from spans where possible.
     ///
     /// # Errors
-    /// As [`VolumeReader::read_expecting`].
+    /// Same as [`VolumeReader::read_expecting`].
     pub fn read(&mut self, place: Place, shard: ShardId, seq: Seq) -> Result<Frame, ReadError> {
         let frame = self.bytes(place).and_then(|bytes| Frame::parse(bytes).ok());
         match frame.filter(|frame| expect(frame.header, place, shard, seq).is_ok()) {
@@ -38,7 +38,7 @@ impl SpanReader {
         }
     }
 
-    /// The bytes of a place; none: it is too long, or what lies around it is not to be had.
+    /// Returns a frame's bytes, or `None` if it covers more than two spans or a span is unavailable.
     fn bytes(&mut self, place: Place) -> Option<Bytes> {
         let (len, span) = (place.len as usize, self.reader.span_bytes());
         if len < FRAME_HEADER_BYTES {

@@ -1,8 +1,8 @@
-//! Spans of a volume's files in memory, read past the page cache: for whoever reads much of what lies far behind.
+//! Caches large spans of volume files, read with direct I/O, for readers that are far behind.
 //!
-//! In: spans that are wanted. Out: their bytes, as they were on the disk a moment ago. What a link reads of one shard lies between frames of
-//! others, which it reads next; and the log is written past the page cache, so that each page of that would be filled, copied out of
-//! and thrown away. Must never hold what is not synced, or outlive its use: [`Spans::forget_unused`].
+//! A link reads one shard's frames and then the other shards' frames between them. The log is written with direct I/O,
+//! so going through the page cache would fill, copy and discard each page. Unsynced data is never cached, and
+//! [`SpanCache::evict_if_idle`] frees the memory.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,20 +14,18 @@ use parking_lot::Mutex;
 use super::files::VolumeFile;
 use crate::aligned::{AlignedBuf, BLOCK};
 
-/// The longest span.
 pub(super) const SPAN_MAX: u64 = 2 * 1024 * 1024;
-/// A file has at least so many.
 const SPANS_OF_A_FILE: u64 = 16;
-/// How many are held, and how many buffers wait to be used again.
+/// Maximum number of cached spans, and of pooled buffers.
 const HELD_MAX: usize = 6;
 
-/// See the module.
+/// An LRU cache of fixed-size spans of volume files.
 pub(super) struct Spans {
-    /// How much is read at once, from a multiple of itself on.
+    /// Size of a span. Spans start at multiples of this size.
     pub len: u64,
     held: Mutex<VecDeque<Held>>,
     buffers: Arc<Mutex<Vec<AlignedBuf>>>,
-    /// What follows the span that was used last: its file and number.
+    /// File and number of the span after the most recently used one.
     next: Mutex<Option<(u64, u64)>>,
     is_used: AtomicBool,
 }
@@ -35,12 +33,12 @@ pub(super) struct Spans {
 struct Held {
     file: u64,
     number: u64,
-    /// Filled by whoever comes first, while others wait. None: it cannot be read.
+    /// Filled by the first reader while others wait. `None` if the read failed.
     bytes: Arc<OnceLock<Option<Bytes>>>,
 }
 
 impl Spans {
-    /// Of a volume with files of that length.
+    /// Creates a cache for volume files of size `file_bytes`.
     pub fn of(file_bytes: u64) -> Self {
         let block = BLOCK as u64;
         let len = (file_bytes / SPANS_OF_A_FILE / block * block).clamp(block, SPAN_MAX);
@@ -48,7 +46,7 @@ impl Spans {
         Self { len, held, buffers, next, is_used: AtomicBool::new(false) }
     }
 
-    /// A span; none: not all of it is synced, or the disk does not give it.
+    /// Returns a span, or `None` if it is not fully synced or cannot be read.
     pub fn get(&self, file: u64, number: u64, open: &VolumeFile) -> Option<Bytes> {
         let from = number.checked_mul(self.len)?;
         if from.checked_add(self.len)? > open.synced() {
@@ -77,13 +75,13 @@ impl Spans {
         read
     }
 
-    /// This span was used, and what follows it may be wanted next.
+    /// Marks the span after this one as the prefetch target.
     pub fn used(&self, file: u64, number: u64) {
         *self.next.lock() = Some((file, number.saturating_add(1)));
     }
 
-    /// Reads what follows the span that was used last, unless that was done before: while what is before it is on its way. Where its file
-    /// ends, that is the next one's first.
+    /// Prefetches the span after the most recently used one, at most once. At the end of a file, that is the first span
+    /// of the next file.
     pub fn read_ahead(&self, open: impl Fn(u64) -> Option<Arc<VolumeFile>>) {
         let Some((file, number)) = self.next.lock().take() else { return };
         let is_in =
@@ -97,7 +95,7 @@ impl Spans {
         }
     }
 
-    /// Gives memory back, if nothing was read since the last time.
+    /// Frees all memory if nothing was read since the last call.
     pub fn forget_unused(&self) {
         if !self.is_used.swap(false, Ordering::Relaxed) {
             self.held.lock().clear();
@@ -105,7 +103,6 @@ impl Spans {
         }
     }
 
-    /// How many are held.
     pub fn held(&self) -> usize {
         self.held.lock().len()
     }
@@ -118,7 +115,7 @@ impl Spans {
     }
 }
 
-/// A buffer that is used again once nobody reads it any more: fresh memory takes the system longer than the disk does.
+/// A buffer that returns to its pool when dropped, because faulting in fresh memory is slower than the disk read.
 struct Lent {
     buffer: Option<AlignedBuf>,
     to: Arc<Mutex<Vec<AlignedBuf>>>,

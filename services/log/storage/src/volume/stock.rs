@@ -1,14 +1,16 @@
-//! The stock: files that are zero-written ahead, so that a round overwrites blocks that are there and a sync moves no
-//! metadata (`fallocate` alone measured slower than a plain append). That saves 60 to 100 µs a sync, which is much of a
-//! small round and mostly little of a large one, while zeros cost the disk as much as what is written over them. So nothing is made
-//! ahead while rounds are large, unless this disk is slow where it was never written ([`ZeroingBenefit`]); and where none is ready a file is
-//! handed out that has its room and no zeros: nobody who waits for a round waits for a whole file before it.
+//! A pool of spare volume files, zeroed in advance so that a round overwrites existing blocks and its sync changes no
+//! metadata.
 //!
-//! Files that are released are written already. So while many are filled, as many of them are used again: what they have left is free space
-//! ([`FileHeader`](super::FileHeader)), and goes soon, as it may be of events that are to leave the disk. The others give their room back.
+//! Zeroing saves 60 to 100 µs per sync (`fallocate` alone measured slower than a plain append). That matters for small
+//! rounds, but zeros cost as much disk bandwidth as data. Zeroing therefore pauses while rounds are large, unless the
+//! disk is slow on unwritten blocks ([`ZeroingBenefit`]). If no file is ready, one is only preallocated, so a round
+//! never waits for a whole file.
 //!
-//! In: how many to hold, and files that are released. Out: names of files of full length, synced, in which no round of theirs is. Must never
-//! hand out one whose room is not set aside to its end, or that somebody reads.
+//! Released files are already written, so they are recycled at the rate at which files fill, and the rest are deleted.
+//! Their old contents count as free space ([`FileHeader`](super::FileHeader)) and are erased soon, since they may hold
+//! deleted events.
+//!
+//! A file from the pool is fully allocated and synced, and has no readers and no valid rounds.
 
 use std::collections::VecDeque;
 use std::io;
@@ -30,64 +32,63 @@ use crate::disk::{Disk, is_full};
 
 const READY: &str = "stock-";
 const PART: &str = ".part";
-/// Ends the name of one that was released: events may be left in it.
+/// Name suffix of a recycled file, which may still contain old events.
 const USED: &str = "-used";
-/// Those take no more than this part of the room that the disk has left.
+/// Recycled files take at most 1/8 of the disk's free space.
 const USED_PART: u64 = 8;
-/// How much is zeroed at once: little enough that a round is not held up by it.
+/// Bytes zeroed per write; small enough not to delay a round.
 const CHUNK: u64 = 256 * 1024;
-/// How much of it is synced at once, and zeroed at once where somebody waits for the file.
+/// Bytes zeroed between syncs, and per write when a caller is waiting for the file.
 const SYNCED: u64 = 1024 * 1024;
-/// A file is to be ready when this part of one is left to be written to.
+/// The next file should be ready while a quarter of a file is still unwritten.
 const SPARE: u64 = 4;
-/// Rounds of so many bytes are large.
+/// Size from which a round counts as large.
 const LARGE_ROUND: u64 = 256 * 1024;
-/// How often whoever makes a file ahead looks whether rounds are still large.
+/// Interval at which paused zeroing checks whether rounds are still large.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// The files held ready, shared by the volume and the thread that refills it.
+/// The spare files, shared by the volume and the thread that refills the pool.
 pub struct Stock {
     disk: Arc<dyn Disk>,
     file_bytes: u64,
     reserve: Reserve,
     target: usize,
     ready: Mutex<VecDeque<String>>,
-    /// How many of them may be used ones.
+    /// Maximum number of recycled files in `ready`.
     used_wanted: AtomicUsize,
     reused: AtomicU64,
     taken: Condvar,
-    /// Files that were filled since the start, and how many of them when files were released last.
+    /// Number of files filled since startup.
     filled: AtomicU64,
     filled_before: AtomicU64,
-    /// One file is made at a time: two would only double what is missing on a full disk.
+    /// Serialises file creation; two at once would only double the shortfall on a full disk.
     making: Mutex<()>,
     next: AtomicU64,
     full: AtomicBool,
-    /// The last round was large.
     busy: AtomicBool,
-    /// Bytes of rounds that were written, and that the file that is written to still takes.
+    /// Bytes of rounds written since startup.
     written: AtomicU64,
     left: AtomicU64,
-    /// The file that is written to has zeros, as far as is known.
+    /// Whether the current file is believed to be prewritten.
     over_zeros: AtomicBool,
     zeroing: Mutex<ZeroingBenefit>,
-    /// Somebody waits for the file that is made ahead.
+    /// A caller is waiting for the file being zeroed, so pacing is off.
     awaited: AtomicBool,
-    /// Nothing is made ahead any more.
     over: AtomicBool,
 }
 
-/// How a file gets its length.
+/// The way in which a new file's space is allocated.
 #[derive(Clone, Copy)]
 enum Making {
-    /// By zeros, with so much of the time spent writing, in percent.
+    /// Writes zeros, for at most this percentage of the time.
     Zeros(u32),
-    /// The file system sets room aside.
+    /// Asks the file system to preallocate the space.
     Room,
 }
 
 impl Stock {
-    /// Takes over what an earlier process left: whole files of the right length are kept, others go, and those in which events may be left.
+    /// Adopts complete spare files of the right size. Deletes the others, including recycled ones that may hold old
+    /// events.
     pub fn open(disk: Arc<dyn Disk>, file_bytes: u64, reserve_bytes: u64, target: usize) -> io::Result<Self> {
         let mut ready = VecDeque::new();
         let mut next = 0;
@@ -95,8 +96,8 @@ impl Stock {
             let Some(rest) = name.strip_prefix(READY) else { continue };
             let number = rest.trim_end_matches(PART).trim_end_matches(USED).parse::<u64>();
             next = next.max(number.map_or(0, |n| n + 1));
-            // A name without `.part` is given after the sync, so the length is all there is to check: a volume that
-            // was opened with another file size before.
+            // A file loses its `.part` suffix only after a sync, so only the length needs checking: the configured
+            // file size may have changed.
             if !rest.ends_with(PART) && !rest.ends_with(USED) && disk.open(&name)?.len()? == file_bytes {
                 ready.push_back(name);
             } else {
@@ -128,8 +129,8 @@ impl Stock {
         })
     }
 
-    /// Makes files until the stock is complete. `duty` is how much of the time may be spent writing, in percent; below 100 they are made no
-    /// faster than they are needed, until [`Stock::end`].
+    /// Creates files until the pool is full. With `duty_percent` below 100, writing is limited to that share of the
+    /// time and paced to demand, until [`FilePool::stop`].
     pub fn fill(&self, duty: u32) -> Result<(), WriteError> {
         while self.ready.lock().len() < self.target {
             match self.make(duty) {
@@ -140,12 +141,12 @@ impl Stock {
         Ok(())
     }
 
-    /// Makes a file, if there is none: for whoever is not waited for yet.
+    /// Creates a zeroed file at full speed if the pool is empty. Used at startup, when no round is waiting.
     pub fn make_first(&self) -> Result<(), WriteError> {
         if self.ready.lock().is_empty() { self.make(100) } else { Ok(()) }
     }
 
-    /// A file of the stock; made at once if there is none.
+    /// Takes a spare file, creating one immediately if the pool is empty.
     pub fn take(&self) -> Result<String, WriteError> {
         loop {
             if let Some(name) = self.ready.lock().pop_front() {
@@ -158,14 +159,14 @@ impl Stock {
                     self.make(100)?
                 }
                 Ok(name) => {
-                    // Nobody makes the next one ahead, and the last one that fits is to be known before it is used up.
+                    // No file is being prepared, so check now whether this is the last one that fits.
                     let fits = self.reserve.leaves_room_for(self.file_bytes).map_err(WriteError::Fatal)?;
                     self.full.store(!fits, Ordering::Release);
                     self.over_zeros.store(false, Ordering::Relaxed);
                     return Ok(name);
                 }
                 Err(error) => {
-                    // No round is written until there is room: whoever waits for small ones is not to wait for ever.
+                    // No round is written until there is space, so wake a filler that is waiting for small rounds.
                     self.busy.store(false, Ordering::Relaxed);
                     return Err(error);
                 }
@@ -173,8 +174,8 @@ impl Stock {
         }
     }
 
-    /// A file for a volume that lets others go while the disk is full: of the room that is set aside, if that has `spare` bytes more. By its name
-    /// the next process knows that it is not for everybody, and removes it.
+    /// Creates a file from the reserve for compaction on a full disk, if `spare` bytes would remain. It keeps its
+    /// `.part` suffix, so the next process deletes it instead of using it as a spare.
     pub fn lend(&self, spare: u64) -> Result<String, WriteError> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let part = format!("{READY}{id:010}{PART}");
@@ -197,29 +198,28 @@ impl Stock {
         }
     }
 
-    /// How long a file is.
     pub fn file_bytes(&self) -> u64 {
         self.file_bytes
     }
 
-    /// The file that was written to takes no more.
     pub fn file_filled(&self) {
         self.filled.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How many files were filled since the start.
+    /// Returns the number of files filled since startup.
     pub fn filled(&self) -> u64 {
         self.filled.load(Ordering::Relaxed)
     }
 
-    /// Files were released: as many as were filled since the last time are soon needed, but for those that are made ahead anyway.
+    /// Called when files are released. Allows recycling as many files as were filled since the last release, minus
+    /// those zeroed in advance anyway.
     pub fn files_released(&self) {
         let filled = self.filled();
         let since = filled - self.filled_before.swap(filled, Ordering::Relaxed);
         self.used_wanted.store((since as usize).saturating_sub(self.target), Ordering::Relaxed);
     }
 
-    /// Takes a volume file that was released, if it is soon needed and `is_unread`; else its room is free.
+    /// Adds a released file to the pool if it will be needed soon and `is_unread`; otherwise deletes it.
     pub fn give_back(&self, number: u64, is_unread: bool) -> io::Result<()> {
         let name = file_name(number);
         let is_kept = is_unread && self.is_wanted(&name)?;
@@ -244,14 +244,14 @@ impl Stock {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let stocked = format!("{READY}{id:010}{USED}");
         self.disk.rename(name, &stocked)?;
-        // Or after a crash it might have its old name and that of the file that it has become.
+        // Without this sync, a crash could leave the file under both its old and its next name.
         self.disk.sync_dir()?;
         self.ready.lock().push_front(stocked);
         self.reused.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Removes those in which events may be left: they are not needed so soon.
+    /// Deletes the recycled files, which may hold old events, when they are not needed soon.
     pub fn forget_used(&self) -> Result<(), WriteError> {
         self.used_wanted.store(0, Ordering::Relaxed);
         let mut ready = self.ready.lock();
@@ -261,17 +261,17 @@ impl Stock {
         used.iter().try_for_each(|name| self.disk.remove(name)).map_err(WriteError::Fatal)
     }
 
-    /// How many files were released and used again.
+    /// Returns the number of files recycled since startup.
     pub fn reused(&self) -> u64 {
         self.reused.load(Ordering::Relaxed)
     }
 
-    /// How many bytes of rounds were written since the start.
+    /// Returns the bytes of rounds written since startup.
     pub fn written(&self) -> u64 {
         self.written.load(Ordering::Relaxed)
     }
 
-    /// A round of so many bytes was written to a file that still took `left`.
+    /// Records a round of `bytes`, written to a file that had `remaining` bytes free before it.
     pub fn wrote_round(&self, bytes: u64, took: Duration, left: u64) {
         let is_large = bytes >= LARGE_ROUND;
         if is_large {
@@ -282,17 +282,17 @@ impl Stock {
         self.left.store(left.saturating_sub(bytes), Ordering::Relaxed);
     }
 
-    /// Puts back a file that was taken and not used. One that was lent is not for everybody: its room is free.
+    /// Returns an unused file to the pool. A file borrowed from the reserve is deleted instead.
     pub fn put_back(&self, name: String) {
         if name.ends_with(PART) {
-            // Or the next start removes it.
+            // If this fails, the next start removes the file.
             let _ = self.disk.remove(&name);
         } else {
             self.ready.lock().push_front(name);
         }
     }
 
-    /// Waits until a file is missing, at most for `timeout`. Whether one is.
+    /// Waits up to `timeout` for the pool to fall below its target. Returns whether it is below.
     pub fn wait_until_short(&self, timeout: Duration) -> bool {
         let mut ready = self.ready.lock();
         if ready.len() >= self.target {
@@ -301,34 +301,33 @@ impl Stock {
         ready.len() < self.target
     }
 
-    /// The room that is set aside beside the files.
     pub fn reserve(&self) -> &Reserve {
         &self.reserve
     }
 
-    /// Ends what is made ahead: a file half made is the next process's to remove.
+    /// Stops background filling. The next process removes any partial file left behind.
     pub fn end(&self) {
         self.over.store(true, Ordering::Relaxed);
         self.busy.store(false, Ordering::Relaxed);
         self.taken.notify_all();
     }
 
-    /// How much has to become free on the disk until the volume may take so many bytes more.
+    /// Returns how many bytes must be freed before the volume can take `bytes` more.
     pub fn missing_room(&self, bytes: u64) -> io::Result<u64> {
         let ready = self.ready.lock().len() as u64 * self.file_bytes;
         let missing = self.reserve.missing_room(bytes.saturating_sub(ready))?;
-        // A quota is in no figure of the disk.
+        // Free-space figures do not reflect quotas.
         Ok(if self.is_exhausted() { missing.max(bytes) } else { missing })
     }
 
-    /// Whether the disk had no room for the next file when that was last tried, and none is left.
+    /// Returns whether the pool is empty and the last attempt to create a file ran out of space.
     pub fn is_exhausted(&self) -> bool {
         self.full.load(Ordering::Acquire) && self.ready.lock().is_empty()
     }
 
     fn make(&self, duty: u32) -> Result<(), WriteError> {
         if duty == 100 {
-            // And perhaps for one that waits for rounds to be small.
+            // Hurry the background filler, which may hold the lock while it waits for small rounds.
             self.busy.store(false, Ordering::Relaxed);
             self.awaited.store(true, Ordering::Relaxed);
         }
@@ -337,7 +336,7 @@ impl Stock {
             self.awaited.store(false, Ordering::Relaxed);
         }
         if self.ready.lock().len() >= self.target.max(1) {
-            return Ok(()); // another made it while this one waited
+            return Ok(()); // another thread created it in the meantime
         }
         let name = self.make_named(Making::Zeros(duty))?;
         self.ready.lock().push_back(name);
@@ -359,10 +358,10 @@ impl Stock {
                 if full && self.disk.available().is_ok_and(|left| left >= self.file_bytes) {
                     self.reserve.was_misled();
                 }
-                // What was written so far must not hold on to the little room that there is.
+                // Delete the partial file to free its space.
                 let _ = self.disk.remove(&part);
                 self.full.store(full, Ordering::Release);
-                // Where the process may open no more files for now, that passes too.
+                // Running out of file descriptors is temporary too.
                 let passes = full || is_out_of_files(&error);
                 Err(if passes { WriteError::NoSpace } else { WriteError::Fatal(error) })
             }
@@ -373,7 +372,7 @@ impl Stock {
         if !self.reserve.leaves_room_for(self.file_bytes)? {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        // Nobody waits for the pace of a file that is made ahead.
+        // Clear the flag now, because paced zeroing can take seconds.
         self.full.store(false, Ordering::Release);
         let file = self.disk.create(name)?;
         match making {
@@ -386,7 +385,7 @@ impl Stock {
     }
 
     fn write_zeros(&self, name: &str, duty: u32) -> io::Result<()> {
-        // Nobody reads zeros.
+        // Bypass the page cache, since the zeros are never read.
         let file = self.disk.open_uncached(name)?;
         let chunk = if duty < 100 { CHUNK } else { SYNCED }.min(self.file_bytes);
         let zeros = AlignedBuf::zeroed(chunk as usize);
@@ -419,7 +418,7 @@ impl Stock {
         Ok(())
     }
 
-    /// While rounds are large and zeros do not pay, waits; whether there still is room for so many bytes is then seen anew.
+    /// Waits while rounds are large and zeroing does not pay, then checks again that `missing` bytes fit.
     fn wait_until_worth_it(&self, missing: u64) -> io::Result<()> {
         let is_worth_it = || !self.busy.load(Ordering::Relaxed) || self.zeroing.lock().pays();
         if is_worth_it() {
@@ -428,12 +427,12 @@ impl Stock {
         while !is_worth_it() {
             thread::sleep(LOOK_EVERY);
         }
-        // Others took files meanwhile.
+        // Other files may have used the space in the meantime.
         if self.reserve.leaves_room_for(missing)? { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
     }
 }
 
-/// Whether a file of the stock was released, so that events may be left in it.
+/// Returns whether a spare file is recycled, and so may contain old events.
 pub(super) fn has_leftovers(name: &str) -> bool {
     name.ends_with(USED)
 }
@@ -462,7 +461,7 @@ mod tests {
         assert!(!stock.is_exhausted(), "one more fits");
         stock.take().unwrap();
         assert!(stock.is_exhausted(), "the last one that fits is in use");
-        // Then nothing is written that would say that rounds are small; what is half made goes all the same.
+        // No small round arrives to wake the filler, but its partial file is still removed.
         assert!(matches!(stock.take(), Err(WriteError::NoSpace)));
         assert!(matches!(ahead.join().unwrap(), Err(WriteError::NoSpace)));
         assert_eq!(disk.used(), 2 * FILE);
@@ -508,7 +507,7 @@ mod tests {
         let next = ahead(&stock);
         stock.end();
         next.join().unwrap().unwrap();
-        // At its own pace each takes eight seconds.
+        // With pacing, each file would take eight seconds.
         assert!(begun.elapsed() < Duration::from_secs(6), "{:?}", begun.elapsed());
         assert_eq!(disk.used(), 16 * FILE, "what is half made is gone");
     }

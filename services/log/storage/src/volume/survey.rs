@@ -1,7 +1,4 @@
-//! What a start would find in a volume, for whoever only looks at it.
-//!
-//! In: a folder to which nothing can be written. Out: what recovery makes of it. Must never have a rule of its own: a start goes by the same
-//! ones.
+//! Lists a volume's directory and runs recovery read-only, with the same rules as a real start.
 
 use std::sync::Arc;
 
@@ -15,22 +12,20 @@ use super::replay_point::ReplayPoint;
 use crate::disk::{Disk, ReadOnlyDisk};
 use crate::identity::{DiskIdentity, Secret, VOLUME_MADE};
 
-/// What is in a volume's folder.
+/// The files found in a volume's directory.
 pub(super) struct Found {
-    /// Whose it is.
     pub identity: DiskIdentity,
-    /// It has had volume files.
+    /// Whether the marker shows that the directory has had volume files.
     pub made: bool,
-    /// The numbers of those that are there, rising.
+    /// Numbers of the unreleased files, in ascending order.
     pub numbers: Vec<u64>,
-    /// Those that are there and were released.
+    /// Released files that still exist.
     pub gone: Vec<u64>,
-    /// What was released.
     pub released: Released,
 }
 
 impl Found {
-    /// Refuses a folder that has lost its files.
+    /// Lists the directory. Fails if it has lost all its volume files.
     pub fn on(disk: &dyn Disk) -> Result<Self, VolumeError> {
         let identity = DiskIdentity::read(disk)?;
         let names = disk.list().map_err(|source| VolumeError::Io {
@@ -50,11 +45,11 @@ impl Found {
     }
 }
 
-/// Recovers a volume as [`Volume::open_at`](super::Volume::open_at) does, and leaves it as it is. The `onlooker` sees the number and the bytes of
-/// each file that is read, in their order.
+/// Recovers a volume like [`Volume::open_at`](super::Volume::open_at), without changing it. `on_file` receives the
+/// number and contents of each file read, in order.
 ///
 /// # Errors
-/// Those for which a start would refuse it.
+/// Fails whenever a start would reject the volume.
 pub fn survey(
     disk: &Arc<ReadOnlyDisk>,
     replay_point: Option<&ReplayPoint>,
@@ -68,7 +63,7 @@ pub fn survey(
     Ok(outcome.recovered)
 }
 
-/// What the newest header says that can be read.
+/// Returns the released files listed in the newest readable header.
 pub(crate) fn released_by(disk: &dyn Disk, secret: &Secret, numbers: &[u64]) -> Released {
     let read = |number: &u64| FileHeader::read(&*disk.open(&file_name(*number)).ok()?, secret, *number);
     numbers.iter().rev().find_map(read).map(|header| header.released).unwrap_or_default()

@@ -1,8 +1,7 @@
-//! What a damaged round still tells.
+//! Determines whether the damage in a round is limited to frame payloads.
 //!
-//! In: its entries as they are, and the CRC that they were written with. Out: whether payloads alone are damaged. Each frame's header has its
-//! payload's CRC, so that the round's can be reckoned without the payload. Must never say so where an entry is not the one that was written: a
-//! disk that has dropped a write shows what was there before, and in a file that was made of a released one that may be an older entry, whole.
+//! Each frame header holds its payload's CRC, so the round's CRC can be recomputed without the payloads. This also
+//! detects stale entries: after a dropped write, a recycled file may show older entries that look intact.
 
 use crc32c::{crc32c_append, crc32c_combine};
 
@@ -10,25 +9,26 @@ use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use crate::record::{RECORD_BYTES, RECORD_KIND_MIN};
 use crate::round::{RoundHeader, Seed};
 
-/// What of a round's entries is as it was written.
+/// The extent to which a round's entries are intact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Told {
-    /// Everything.
+    /// The round's CRC matches.
     All,
-    /// Everything but payloads, which have CRCs of their own.
+    /// Only payloads are damaged; their own CRCs show which.
     ButPayloads,
-    /// Nobody knows what.
+    /// Any entry may be damaged or stale.
     Some,
 }
 
 impl Told {
-    /// Of a round whose CRC fails.
+    /// Classifies a round whose CRC does not match.
     pub fn by_damaged(header: &RoundHeader, seed: Seed, body: &[u8]) -> Self {
         if crc_by_headers(seed, body) == Some(header.body_crc) { Self::ButPayloads } else { Self::Some }
     }
 }
 
-/// The entries' CRC, with each payload taken for what its header says. None: the headers do not lead to the end.
+/// Computes the entries' CRC from the payload CRCs in their headers. `None` if the headers cannot be followed to the
+/// end.
 fn crc_by_headers(seed: Seed, body: &[u8]) -> Option<u32> {
     let (mut crc, mut at) = (seed.crc(&[]), 0);
     while let Some(kind) = body.get(at) {

@@ -1,19 +1,18 @@
-//! Whether zeros are worth their writing while rounds are large.
+//! Estimates whether zeroing files in advance pays off while rounds are large.
 //!
-//! In: how long rounds took over written zeros and into room that was only set aside, and how long zeros took. Out: whether a byte costs the
-//! disk less if a zero is written before it. On some disks room that was never written takes a third of the rate; on most it hardly matters,
-//! and zeros would take half of the disk. Must never say so before it has seen all three.
+//! On some disks, writing to unwritten blocks runs at a third of the normal rate. On most it hardly matters, and
+//! zeroing would use half the bandwidth. Zeroing counts as worthwhile only once all three costs have been measured.
 
 use std::time::Duration;
 
-/// How much the last one counts.
+/// Weight of the newest sample in the moving average.
 const NEW: f64 = 1.0 / 16.0;
-/// One that took longer than so many times the average met something else.
+/// Samples are capped at this multiple of the average, to limit the effect of unrelated stalls.
 const OUTLIER: f64 = 4.0;
-/// They have to save so much.
+/// Zeroing plus writing must cost less than this fraction of a write to preallocated space.
 const SAVED: f64 = 0.9;
 
-/// What a byte costs, in seconds.
+/// Measured write costs, in seconds per byte.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ZeroingBenefit {
     over_zeros: Cost,
@@ -32,17 +31,17 @@ impl Cost {
 }
 
 impl ZeroingBenefit {
-    /// A large round was written and synced, over zeros or into room that was set aside.
+    /// Records the time to write and sync a large round, over zeros or into preallocated space.
     pub fn wrote_round(&mut self, is_over_zeros: bool, bytes: u64, took: Duration) {
         if is_over_zeros { &mut self.over_zeros } else { &mut self.into_room }.add(bytes, took);
     }
 
-    /// Zeros were written and synced.
+    /// Records the time to write and sync zeros.
     pub fn wrote_zeros(&mut self, bytes: u64, took: Duration) {
         self.zeros.add(bytes, took);
     }
 
-    /// Whether they are worth it.
+    /// Returns whether zeroing first makes writes cheaper overall.
     pub fn pays(&self) -> bool {
         match (self.over_zeros.0, self.into_room.0, self.zeros.0) {
             (Some(over), Some(room), Some(zeros)) => over + zeros < room * SAVED,
@@ -55,7 +54,7 @@ impl ZeroingBenefit {
 mod tests {
     use super::*;
 
-    /// Of a disk that takes so many MB/s.
+    /// Measures a simulated disk with the given write rates in MB/s.
     fn zeroing(over_zeros: f64, into_room: f64, zeros: f64) -> ZeroingBenefit {
         let took = |rate: f64| Duration::from_secs_f64(1.0 / rate);
         let mut zeroing = ZeroingBenefit::default();

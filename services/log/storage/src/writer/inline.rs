@@ -1,44 +1,43 @@
-//! The inline writer: small rounds are written by whoever submits, without waking the writer's thread, as long as that pays.
+//! Decides when a submitter should write a small round itself instead of waking the writer thread.
 //!
-//! Whoever writes a round is blocked by the disk. That pays where it takes less than two threads take to wake each other,
-//! and not where a disk is slow: a slow round ends inline writing for some time, for longer if the next one is slow as well.
+//! The submitter blocks on the disk, which pays off only if that is faster than a thread hand-off. A slow round pauses
+//! inline writing, with exponential backoff.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The most bytes of a round that may be written inline.
 pub(super) const SMALL_ROUND: u64 = 64 * 1024;
-/// What takes longer than this is slow: whatever else the thread has to do waits for it, round after round.
+/// An inline round slower than this delays the submitting thread's other work too much.
 const SLOW: Duration = Duration::from_micros(500);
-/// For how long nothing is written inline after a slow round; twice as long for each that follows.
+/// Pause in inline writing after a slow round; doubles with each further one.
 const PAUSE: Duration = Duration::from_millis(125);
-/// At most 2^this times as long.
 const SLOW_MAX: u32 = 6;
 
-/// Calls who writes.
+/// Callback that asks the inline writer to write the queue.
 pub(super) type Call = Arc<dyn Fn() + Send + Sync>;
 
-/// See the module.
+/// The inline writer's callback and backoff state.
 #[derive(Default)]
 pub(super) struct InlineWriter {
     call: Option<Call>,
-    /// How many rounds were slow, less those that were quick.
+    /// Incremented by each slow round and decremented by each fast one.
     slow: u32,
     paused_until: Option<Instant>,
 }
 
 impl InlineWriter {
-    /// `call` tells who writes from now on.
+    /// Enables inline writing with the given callback.
     pub fn set(&mut self, call: Call) {
         self.call = Some(call);
     }
 
-    /// Nobody writes inline any more.
+    /// Disables inline writing and returns the callback.
     pub fn end(&mut self) -> Option<Call> {
         self.call.take()
     }
 
-    /// Whom to call to write so many bytes; none: the thread is to write them.
+    /// Returns the callback for a round of `bytes`, or `None` if the writer thread should write it.
     pub fn for_round_of(&mut self, bytes: u64) -> Option<Call> {
         if bytes > SMALL_ROUND {
             return None;
@@ -51,7 +50,7 @@ impl InlineWriter {
         Some(call.clone())
     }
 
-    /// A round that was written inline took so long, and ended at `now`.
+    /// Updates the backoff after an inline round that ended at `now`.
     pub fn wrote(&mut self, took: Duration, now: Instant) {
         if took <= SLOW {
             self.slow = self.slow.saturating_sub(1);

@@ -1,12 +1,11 @@
-//! The writer: what every shard wants to append, as rounds.
+//! Batches the submissions of all shards into rounds (group commit).
 //!
-//! In: submissions. Out: their places, after the sync of the round that holds their last entry. No linger timer: what
-//! has come while a round was written and synced is the next round. Must never answer before the sync, or go on after a
-//! failure.
+//! There is no linger timer: whatever arrives during one round's write and sync forms the next round. A submission
+//! completes only after its last entry is synced, and the writer never continues after a failure.
 //!
-//! A thread of its own writes the rounds. Where a disk syncs quickly, to wake that thread and to be woken by it takes longer
-//! than a small round itself: so whoever submits may write small rounds where it is ([`WriterHandle::set_inline_writer`]).
-//! Rounds are written one after the other all the same, by whoever has them under lock.
+//! A dedicated thread writes the rounds. On a fast disk the thread hand-off costs more than a small round, so
+//! submitters may write small rounds themselves ([`WriterHandle::set_inline_writer`]). A lock serialises the rounds in
+//! either case.
 
 mod inline;
 mod rounds;
@@ -28,17 +27,17 @@ use crate::volume::{ReplayPoints, Stock, Volume, VolumeReader, WriteError};
 use inline::InlineWriter;
 use rounds::Rounds;
 
-/// Once no file was filled for so long, what released files have left in those that are used again is removed.
+/// Old data in recycled files is erased once no file has been filled for this long.
 const LEFTOVERS_FOR: Duration = Duration::from_secs(5);
 
-/// How the writer thread behaves.
+/// Timing settings of the writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriterConfig {
-    /// After how long without anything to write the empty round follows.
+    /// Idle time after which an empty round is written.
     pub idle: Duration,
-    /// How often a full disk is tried again.
+    /// Interval between retries while the disk is full.
     pub retry_full: Duration,
-    /// How much of its time the thread that makes files ahead may write, in percent; mostly it needs less.
+    /// Maximum share of its time that the pool thread spends zeroing files.
     pub prepare_duty: u32,
 }
 
@@ -50,12 +49,10 @@ impl Default for WriterConfig {
 
 /// Entries of one shard to be written in order.
 pub struct Submission {
-    /// Whose they are.
     pub shard: ShardId,
-    /// What to write.
     pub entries: Vec<Entry>,
-    /// Called by whoever wrote it, once all of it is synced: it must not block. Dropped uncalled if the disk fails,
-    /// or at a shutdown with a full disk: then nothing of it may be acknowledged.
+    /// Called on the writing thread once all entries are synced; must not block. Dropped without a call if the disk
+    /// fails, or is full at shutdown; no entry may then be acknowledged.
     pub done: Box<dyn FnOnce(Flushed) + Send>,
 }
 
@@ -68,11 +65,10 @@ impl std::fmt::Debug for Submission {
     }
 }
 
-/// What became of a submission.
+/// The result of a synced submission.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flushed {
-    /// One for each entry: `None` for records, and for frames that were not written because a truncation that was queued
-    /// after them drops them.
+    /// One location per entry. `None` for records, and for frames skipped because of a later queued truncation.
     pub places: Vec<Option<Place>>,
 }
 
@@ -80,7 +76,7 @@ pub struct Flushed {
 #[derive(Debug)]
 pub struct VolumeWriter;
 
-/// Submits to the writer, from any thread.
+/// A handle for submitting entries to the writer from any thread.
 #[derive(Clone)]
 pub struct WriterHandle {
     shared: Arc<Shared>,
@@ -93,10 +89,10 @@ impl std::fmt::Debug for WriterHandle {
 }
 
 struct Shared {
-    /// Locked before the queue, by whoever writes. None: the writer has ended, and the volume is closed.
+    /// Held while writing; lock it before `queue`. `None` once the writer has stopped and closed the volume.
     writing: Mutex<Option<Rounds>>,
     queue: Mutex<Queue>,
-    /// The thread waits here.
+    /// Wakes the writer thread.
     wake: Condvar,
     queued_bytes: AtomicU64,
     rounds: AtomicU64,
@@ -108,16 +104,16 @@ struct Shared {
 #[derive(Default)]
 struct Queue {
     submissions: VecDeque<Submission>,
-    /// Of `submissions`, in bytes.
+    /// Total encoded size of `submissions`.
     bytes: u64,
     inline: InlineWriter,
-    /// When the last round was written: the empty one follows some time after it.
+    /// Time of the last round, from which the empty round is scheduled.
     last_round: Option<Instant>,
-    /// The thread waits for whatever comes, and looks at no clock.
+    /// The writer thread is waiting without a timeout.
     asleep: bool,
-    /// Shutdown was asked for: write what is queued, then end.
+    /// Shutdown was requested: write the queue, then stop.
     stop: bool,
-    /// The writer has ended: nothing is taken any more.
+    /// The writer has stopped and accepts no submissions.
     dead: bool,
 }
 
@@ -129,12 +125,11 @@ impl Queue {
 }
 
 impl VolumeWriter {
-    /// Starts the thread that writes, the one that makes files ahead, and the one that looks after the reserve. `on_fatal` is called once if the disk fails;
-    /// it should end the process. The join handle ends after [`WriterHandle::shutdown`] or a failure, and with it the
-    /// volume is closed.
+    /// Starts the writer, file pool and reserve threads. `on_fatal` is called once if the disk fails, and should end
+    /// the process. The returned thread closes the volume and exits after [`WriterHandle::shutdown`] or a failure.
     ///
     /// # Errors
-    /// The system has no more threads.
+    /// Fails if a thread cannot be spawned.
     pub fn spawn(
         volume: Volume,
         config: WriterConfig,
@@ -171,7 +166,7 @@ impl VolumeWriter {
             if let Err(error) = result {
                 on_fatal(error);
             }
-            // It holds no more than a file half made; a panic in it has been reported by itself.
+            // These threads hold at most a partial file, and a panic in them is already reported.
             let _ = (preparer.join(), keeper.join());
         };
         let thread = thread::Builder::new().name("volume-writer".into()).spawn(writer)?;
@@ -180,17 +175,17 @@ impl VolumeWriter {
 }
 
 impl WriterHandle {
-    /// What recovery may begin at, as the volume grows.
+    /// Returns the replay points that the index has not saved yet.
     pub fn replay_points(&self) -> &ReplayPoints {
         &self.shared.replay_points
     }
 
-    /// Queues a submission. Never blocks: whoever submits bounds itself by [`WriterHandle::queued_bytes`].
+    /// Queues a submission without blocking. Callers apply backpressure using [`WriterHandle::queued_bytes`].
     pub fn submit(&self, submission: Submission) {
         let bytes = submission.entries.iter().map(|entry| entry.encoded_len() as u64).sum();
         let mut queue = self.shared.queue.lock();
         if queue.stop || queue.dead {
-            return; // dropped outside of any promise: `done` is not called
+            return; // the submission is dropped without calling `on_flushed`
         }
         self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         queue.submissions.push_back(submission);
@@ -204,16 +199,17 @@ impl WriterHandle {
         }
     }
 
-    /// Has small rounds written by the caller's threads, while the disk is quick: `call` is called, by whoever submits, when there is
-    /// one, and is to see to it that [`WriterHandle::write_here`] is called soon. What has been submitted by then becomes one round.
-    /// Called once more when the writer ends.
+    /// Lets the caller's threads write small rounds while the disk is fast.
+    ///
+    /// `notify` runs on the submitting thread and must arrange for [`WriterHandle::write_inline`] to be called soon;
+    /// everything queued by then forms one round. It is called once more when the writer stops.
     pub fn set_inline_writer(&self, call: impl Fn() + Send + Sync + 'static) {
         self.shared.queue.lock().inline.set(Arc::new(call));
     }
 
-    /// Writes what is queued, on this thread, or leaves it to the writer's own: if that is writing, if it is much, or if anything
-    /// is in the way. Blocks for a write and a sync; the answers are given before it returns. `false`: the writer has ended, and this
-    /// need not be called any more.
+    /// Writes the queue on this thread, blocking for one write and sync, and runs the callbacks before returning.
+    /// Defers to the writer thread if that is busy, the queue is large, or the round cannot be written quickly. Returns
+    /// `false` once the writer has stopped.
     pub fn write_here(&self) -> bool {
         let leave = match self.shared.writing.try_lock() {
             Some(mut writing) => match writing.as_mut() {
@@ -223,42 +219,43 @@ impl WriterHandle {
             None => true,
         };
         if leave {
-            // The thread looks and begins to wait under this lock: it has seen what is left, or is woken.
+            // The writer thread checks the queue and starts waiting under this lock, so the wake-up cannot be lost.
             let _queue = self.shared.queue.lock();
             self.shared.wake.notify_one();
         }
         true
     }
 
-    /// How many bytes of entries are submitted and not yet answered.
+    /// Returns the bytes submitted but not yet completed.
     pub fn queued_bytes(&self) -> u64 {
         self.shared.queued_bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether the disk has no room for another volume file: stop publishing. It is tried again all the time, and
-    /// goes back to false by itself. What is left of the current file still takes entries.
+    /// Returns whether the disk has no space for another volume file, in which case publishing should stop. Clears
+    /// automatically once space returns. The current file still accepts entries.
     pub fn is_full(&self) -> bool {
         self.shared.blocked.load(Ordering::Acquire) || self.shared.stock.is_exhausted()
     }
 
-    /// How much has to become free on the disk until so many bytes more can be written, beside what is kept for others.
+    /// Returns how many bytes must be freed before `bytes` more can be written without touching the reserve.
     ///
     /// # Errors
-    /// The disk does not say how full it is.
+    /// Fails if the disk's free space cannot be read.
     pub fn missing_room(&self, bytes: u64) -> io::Result<u64> {
         self.shared.stock.missing_room(bytes)
     }
 
-    /// Flushes the index, or does whatever else is to go on while the disk is full: of the room that is kept for that, it finds some.
+    /// Runs `write`, such as an index flush, with space from the reserve if the disk is full.
     pub fn with_room<T>(&self, write: impl FnOnce() -> T) -> T {
         self.shared.stock.reserve().with_room(write)
     }
 
-    /// Has the volume go on in a new file and let those go that hold nothing which is needed any more. To be called once an index is durable
-    /// that points nowhere into them. `applied`: how far each shard is. Those that went, to be given back with [`WriterHandle::remove`]; none: not now.
+    /// Rolls to a new file and releases `files`, into which no durable index may point. `applied` holds each shard's
+    /// applied seq. Returns the released files, to pass to [`WriterHandle::recycle`], or `None` if this is not possible
+    /// now.
     ///
     /// # Errors
-    /// The disk fails: the writer's thread meets that too, and ends the process.
+    /// Fails if the disk fails. The writer thread then ends the process.
     pub fn release(&self, files: &[(u64, u64)], applied: &[(ShardId, Seq)]) -> io::Result<Option<Vec<u64>>> {
         let mut writing = self.shared.writing.lock();
         match writing.as_mut().map(|rounds| rounds.release(files, applied)) {
@@ -268,11 +265,12 @@ impl WriterHandle {
         }
     }
 
-    /// Writes entries at once though others wait for room on a full disk: those that let files go. If they `may_borrow`, a file is made for them of
-    /// what is kept for that, once until others were released. Their places; none: there is no room for these either.
+    /// Writes compaction entries immediately, ahead of those waiting on a full disk. With `may_borrow`, one file may be
+    /// taken from the reserve until files are released. Returns their locations, or `None` if there is no space for
+    /// them either.
     ///
     /// # Errors
-    /// The disk fails: the writer's thread meets that too, and ends the process.
+    /// Fails if the disk fails. The writer thread then ends the process.
     pub fn write_beside(
         &self,
         entries: &[Entry],
@@ -286,12 +284,12 @@ impl WriterHandle {
         }
     }
 
-    /// See [`Volume::in_the_way`].
+    /// See [`Volume::files_blocking_release`].
     pub fn in_the_way(&self) -> Option<RangeInclusive<u64>> {
         self.shared.writing.lock().as_ref().and_then(Rounds::in_the_way)
     }
 
-    /// See [`Volume::ends`], as far as it is synced. None are known once the writer has ended.
+    /// Returns the synced [`Volume::log_ends`]; empty once the writer has stopped.
     pub fn ends(&self) -> BTreeMap<ShardId, Seq> {
         self.shared.writing.lock().as_ref().map(Rounds::ends).unwrap_or_default()
     }
@@ -301,25 +299,25 @@ impl WriterHandle {
         self.shared.stock.file_bytes()
     }
 
-    /// See [`Volume::give_back`].
+    /// See [`Volume::recycle`].
     ///
     /// # Errors
-    /// As there.
+    /// Fails on an I/O error.
     pub fn remove(&self, reader: &VolumeReader, file: u64) -> io::Result<()> {
         self.shared.stock.give_back(file, reader.forget(file))
     }
 
-    /// How many bytes of rounds were written since the start.
+    /// Returns the bytes of rounds written since startup.
     pub fn written_bytes(&self) -> u64 {
         self.shared.stock.written()
     }
 
-    /// How many files were released and used again since the start.
+    /// Returns the number of files recycled since startup.
     pub fn reused_files(&self) -> u64 {
         self.shared.stock.reused()
     }
 
-    /// How many rounds with entries were synced since the start.
+    /// Returns the number of non-empty rounds synced since startup.
     pub fn synced_rounds(&self) -> u64 {
         self.shared.rounds.load(Ordering::Relaxed)
     }
@@ -330,7 +328,7 @@ impl WriterHandle {
         self.shared.queue.lock().asleep
     }
 
-    /// Lets the writer write what is queued and then end. Later submissions are dropped.
+    /// Asks the writer to write its queue and stop. Later submissions are dropped.
     pub fn shutdown(&self) {
         self.shared.queue.lock().stop = true;
         self.shared.wake.notify_one();
@@ -344,7 +342,7 @@ impl Shared {
         queue.stop || queue.dead
     }
 
-    /// Nothing that is left will be written. What was to be called is dropped outside of the locks.
+    /// Closes the volume and discards unwritten submissions. Their callbacks are dropped outside the locks.
     fn end(&self) {
         let rounds = self.writing.lock().take();
         let mut queue = self.queue.lock();
@@ -360,7 +358,7 @@ impl Shared {
         }
     }
 
-    /// Waits for the next thing to do, and until the last round has to be followed by the empty one if nothing comes.
+    /// Waits for work or, if an empty round is still due, until its deadline.
     fn wait(&self, mut queue: MutexGuard<'_, Queue>, proven: bool, idle: Duration) {
         if proven {
             queue.asleep = true;
@@ -373,7 +371,6 @@ impl Shared {
     }
 }
 
-/// The body of the thread that writes.
 fn write(shared: &Shared, config: WriterConfig) -> io::Result<()> {
     loop {
         let mut writing = shared.writing.lock();
@@ -389,7 +386,7 @@ fn write(shared: &Shared, config: WriterConfig) -> io::Result<()> {
             match rounds.write(shared) {
                 Ok(()) => {}
                 Err(WriteError::NoSpace) => {
-                    // Whoever lets files go, and so makes room, writes meanwhile.
+                    // Release the lock so that compaction can write and free space.
                     drop(writing);
                     if shared.is_over() {
                         return Ok(());
@@ -405,7 +402,7 @@ fn write(shared: &Shared, config: WriterConfig) -> io::Result<()> {
         let proven = rounds.are_proven();
         let stop = queue.stop;
         if stop || !proven && queue.last_round.is_none_or(|at| at.elapsed() >= config.idle) {
-            // The lock is not held while a disk is waited for.
+            // Do not hold the queue lock during disk I/O.
             drop(queue);
             rounds.write_idle()?;
             if stop {
@@ -419,7 +416,7 @@ fn write(shared: &Shared, config: WriterConfig) -> io::Result<()> {
     }
 }
 
-/// What the thread ends with: a failure of the disk, or a bug of a caller, which must not be survived either.
+/// Converts a disk failure or a caller bug, both fatal, into the writer thread's exit error.
 fn into_io(error: WriteError) -> io::Error {
     match error {
         WriteError::Fatal(error) => error,
@@ -427,7 +424,7 @@ fn into_io(error: WriteError) -> io::Error {
     }
 }
 
-/// The body of the thread that makes files ahead, and has an eye on those that are used again.
+/// Refills the file pool, and erases old data from recycled files when the volume is idle.
 fn prepare(shared: &Shared, config: WriterConfig, on_fatal: &(dyn Fn(io::Error) + Send + Sync)) {
     let (mut filled, mut since) = (0, Instant::now());
     while !shared.is_over() {
@@ -439,7 +436,7 @@ fn prepare(shared: &Shared, config: WriterConfig, on_fatal: &(dyn Fn(io::Error) 
         if since.elapsed() >= LEFTOVERS_FOR {
             since = Instant::now();
             done = shared.writing.lock().as_mut().map_or(Ok(()), Rounds::forget_leftovers);
-            // Nobody is to wait for that.
+            // Delete the files outside the writer's lock, so that no round waits.
             done = done.and_then(|()| shared.stock.forget_used());
         }
         if is_short {

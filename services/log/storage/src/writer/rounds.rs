@@ -1,4 +1,4 @@
-//! One round after the other, on whatever thread.
+//! Writes pending submissions as rounds, on the writer thread or inline.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -14,20 +14,20 @@ use crate::place::Place;
 use crate::record::Entry;
 use crate::volume::{Staged, Volume, WriteError};
 
-/// A submission on its way.
+/// A submission that is not yet completely written.
 struct Pending {
     submission: Submission,
     bytes: u64,
-    /// Entries that are staged or skipped.
+    /// Index of the first entry that is neither staged nor skipped.
     next: usize,
-    /// Entries whose places are known.
+    /// Number of entries whose locations are known.
     answered: usize,
-    /// Which entries are skipped; empty, as nearly always, if none is.
+    /// Marks the skipped entries; empty in the usual case that none is skipped.
     skipped: Vec<bool>,
     places: Vec<Option<Place>>,
 }
 
-/// The volume, and what is to be written to it.
+/// Owns the volume and the submissions being written to it.
 pub(super) struct Rounds {
     volume: Volume,
     pending: VecDeque<Pending>,
@@ -36,23 +36,22 @@ pub(super) struct Rounds {
 }
 
 impl Rounds {
-    /// Nothing is to be written yet.
     pub fn of(volume: Volume) -> Self {
         let round_bytes = volume.config().max_round_bytes;
         Self { volume, pending: VecDeque::new(), placed: Vec::new(), round_bytes }
     }
 
-    /// Whether all that was taken is written and answered.
+    /// Returns whether all accepted submissions are complete.
     pub fn are_done(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// Whether the last round is proven by an empty one.
+    /// Returns whether an empty round follows the last round with entries.
     pub fn are_proven(&self) -> bool {
         self.volume.is_proven()
     }
 
-    /// The empty round; the next one proves the last just as well, where there is no room for it.
+    /// Writes the empty round. A lack of space is ignored, since the next round proves the previous one just as well.
     pub fn write_idle(&mut self) -> io::Result<()> {
         match self.volume.write_idle_round() {
             Ok(_) | Err(WriteError::NoSpace) => Ok(()),
@@ -69,12 +68,12 @@ impl Rounds {
         self.volume.release(files, applied)
     }
 
-    /// See [`Volume::forget_leftovers_in_file`].
+    /// See [`Volume::erase_current_leftovers`].
     pub fn forget_leftovers(&mut self) -> Result<(), WriteError> {
         self.volume.forget_leftovers_in_file()
     }
 
-    /// See [`Volume::write_beside`].
+    /// See [`Volume::write_priority`].
     pub fn write_beside(
         &mut self,
         entries: &[Entry],
@@ -83,17 +82,16 @@ impl Rounds {
         self.volume.write_beside(entries, may_borrow)
     }
 
-    /// See [`Volume::in_the_way`].
+    /// See [`Volume::files_blocking_release`].
     pub fn in_the_way(&self) -> Option<RangeInclusive<u64>> {
         self.volume.in_the_way()
     }
 
-    /// See [`Volume::ends`].
+    /// See [`Volume::log_ends`].
     pub fn ends(&self) -> BTreeMap<ShardId, Seq> {
         self.volume.ends()
     }
 
-    /// Takes what was queued.
     pub fn take(&mut self, arrived: VecDeque<Submission>) {
         for submission in arrived {
             self.arrive(submission);
@@ -120,20 +118,20 @@ impl Rounds {
         self.pending.push_back(pending);
     }
 
-    /// Writes what is queued, if it is little and nothing is in the way. Whether something is left to the thread.
+    /// Writes the queue if it is small and can be written quickly. Returns whether the writer thread must be woken.
     pub fn write_small(&mut self, shared: &Shared) -> bool {
         if !self.are_done() {
             return true;
         }
         let mut queue = shared.queue.lock();
         if queue.dead {
-            // The disk has failed elsewhere: nothing is answered any more.
+            // The disk failed on another thread, so no submission may complete.
             return true;
         }
         if queue.submissions.is_empty() {
             return false;
         }
-        // To go on in a new file takes several syncs.
+        // Rolling to a new file takes several syncs, which is too slow to do inline.
         if queue.bytes > SMALL_ROUND || !self.volume.has_room_in_file(2 * SMALL_ROUND) {
             return true;
         }
@@ -146,11 +144,11 @@ impl Rounds {
         let mut queue = shared.queue.lock();
         queue.inline.wrote(ended - begun, ended);
         queue.last_round = Some(ended);
-        // A failure is the thread's to meet again, and to report; and it has to think of the empty round.
+        // The writer thread must retry and report a failure, and schedule the empty round.
         written.is_err() || !self.are_done() || !queue.submissions.is_empty() || queue.asleep
     }
 
-    /// Writes one round of what is pending, and answers. After [`WriteError::NoSpace`] it is to be called again.
+    /// Writes one round and completes the finished submissions. Call it again after [`WriteError::NoSpace`].
     pub fn write(&mut self, shared: &Shared) -> Result<(), WriteError> {
         if self.volume.staged_bytes() == 0 {
             self.stage()?;
@@ -181,7 +179,7 @@ impl Rounds {
         Ok(())
     }
 
-    /// Hands the places to those submissions that are complete.
+    /// Assigns the round's locations and runs the callbacks of finished submissions.
     fn answer(&mut self, shared: &Shared) {
         let mut placed = self.placed.drain(..);
         for pending in &mut self.pending {
@@ -210,7 +208,7 @@ impl Pending {
         self.skipped.get(at).copied().unwrap_or(false)
     }
 
-    /// Marks the frames of a shard from a seq on that are not staged yet, before entry `until`.
+    /// Skips the shard's unstaged frames from seq `from` on, among the entries before `until`.
     fn skip(&mut self, shard: ShardId, from: Seq, until: usize) {
         let until = until.min(self.submission.entries.len());
         for at in self.next..until {

@@ -1,4 +1,4 @@
-//! One suite for every disk: the simulated twin does what the real one does.
+//! Checks that the simulated disk and the real disk behave alike.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -22,7 +22,7 @@ fn conforms(disk: &dyn Disk) {
     let mut wanted = bytes;
     wanted[5000..5013].copy_from_slice(b"in the middle");
     assert_eq!(file.len().unwrap(), wanted.len() as u64);
-    // Aligned or not, past the page cache or not.
+    // Read aligned and unaligned ranges, with and without the page cache.
     for (at, len) in [(0, 4 * BLOCK), (4096, 4096), (1, 1), (4990, 40), (8191, 2), (16000, 384)] {
         let mut read = vec![0; len];
         file.read_at(&mut read, at as u64).unwrap();
@@ -37,7 +37,7 @@ fn conforms(disk: &dyn Disk) {
         assert_eq!(kind(file.read_at_uncached(&mut read, at)), Err(ErrorKind::UnexpectedEof), "{at}");
     }
 
-    // Zeros in the middle, and to the end.
+    // Zero ranges in the middle and at the end of the file.
     for (at, len) in [(4096, 0), (4096, 4096), (8192, 8192)] {
         file.zero(at, len).unwrap();
         file.sync_data().unwrap();
@@ -50,7 +50,7 @@ fn conforms(disk: &dyn Disk) {
     }
     file.write_at(b"in the middle", 5000).unwrap();
 
-    // A rename replaces; what was open stays what it was.
+    // A rename replaces the target, and open handles stay valid.
     disk.create("one").unwrap().write_at(b"old", 0).unwrap();
     disk.rename("one.part", "one").unwrap();
     disk.sync_dir().unwrap();
@@ -61,7 +61,7 @@ fn conforms(disk: &dyn Disk) {
     file.read_at(&mut read, 5000).unwrap();
     assert_eq!(&read, b"in the middle");
 
-    // Creating again empties; writing past the end fills with zeros.
+    // Recreating a file truncates it, and writing past the end fills the gap with zeros.
     let file = disk.create("one").unwrap();
     assert_eq!(file.len().unwrap(), 0);
     file.write_at(b"x", 9).unwrap();
@@ -74,7 +74,7 @@ fn conforms(disk: &dyn Disk) {
     assert!(disk.list().unwrap().is_empty());
 }
 
-/// Who reads a file sees what is written past the page cache, also where it has read there before.
+/// Checks that readers see uncached writes, even to ranges that they read before.
 fn written_uncached_is_read(disk: &dyn Disk) {
     let raw = vec![7u8; 5 * BLOCK];
     let start = raw.as_ptr().align_offset(BLOCK);
@@ -92,7 +92,7 @@ fn written_uncached_is_read(disk: &dyn Disk) {
         writer.sync_data().unwrap();
         wanted[at * BLOCK..(at + 2) * BLOCK].fill(7);
     }
-    // What is not aligned is written all the same.
+    // Unaligned writes also succeed.
     writer.write_at(b"here", 5001).unwrap();
     wanted[5001..5005].copy_from_slice(b"here");
     for file in [&reader, &writer] {
@@ -101,7 +101,7 @@ fn written_uncached_is_read(disk: &dyn Disk) {
         file.read_at_uncached(&mut read, 0).unwrap();
         assert_eq!(read, wanted);
     }
-    // Rounds go either way, which is nobody's business who reads.
+    // Rounds may be written with or without the page cache; readers see them either way.
     let rounds = disk.open_for_rounds("two").unwrap();
     let mut raw = vec![0u8; 3 * BLOCK];
     let own_start = raw.as_ptr().align_offset(BLOCK);
@@ -137,8 +137,7 @@ fn the_real_disk() {
     written_uncached_is_read(&disk);
 }
 
-/// A file system in memory, which has no disk to read past a cache from; whether it takes such reads and writes all the same depends on
-/// the kernel.
+/// Uses an in-memory file system, where support for direct I/O depends on the kernel.
 #[test]
 fn the_real_disk_without_direct_io() {
     let dir =

@@ -1,4 +1,4 @@
-//! Releasing volume files on a disk that fails.
+//! Tests releasing volume files on a failing disk.
 
 use meridian_storage::{Entry, PowerLoss, Promise, Volume, VolumeConfig, WriteError};
 use meridian_types::{Boot, LeaderEpoch, Seq};

@@ -1,4 +1,4 @@
-//! What is told of a volume that somebody writes: all damage in what is finished, and nothing else.
+//! Tests that checking a running volume reports all damage in sealed files, and nothing else.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use rand::{RngExt, SeedableRng};
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 4096, stock: 1, reserve_bytes: 0 };
 
-/// A volume of some files, which is open; the number of the one that is written.
+/// Writes several files. Returns the open volume and the current file's number.
 fn written(rng: &mut Rng, disk: &Arc<SimDisk>) -> (Volume, u64) {
     let mut volume = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap().0;
     let (mut model, mut last) = (Model::default(), 0);
@@ -39,7 +39,7 @@ fn damage_is_told_as_a_start_has_it_and_what_is_written_is_none() {
         let disk = formatted(seed);
         let (volume, last) = written(&mut rng, &disk);
         let folder = tempfile::tempdir().unwrap();
-        // What is written just now is there in part.
+        // Simulate a write in progress in the current file.
         disk.zero(&file_name(last), BLOCK as u64 * rng.random_range(1..4), 2 * BLOCK as u64);
         lay_out(&disk, folder.path());
         let found = Finished::read(&look(folder.path()), &|_| {}).unwrap();

@@ -1,6 +1,6 @@
-//! The formats on disk, byte by byte: `golden/*.hex`. A change of any of them is a change of version.
+//! Compares the on-disk formats with `golden/*.hex`. Any change requires a new format version.
 //!
-//! `MERIDIAN_GOLDEN=write` writes them anew.
+//! `MERIDIAN_GOLDEN=write` regenerates the files.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use meridian_types::{
     TenantId, Timestamp,
 };
 
-/// 32 bytes a line with their position; lines of zeros are left out; the length at the end.
+/// Formats a hex dump of 32 bytes per line, omitting all-zero lines and ending with the length.
 fn to_hex(bytes: &[u8]) -> String {
     let mut out = String::new();
     for (line, at) in bytes.chunks(32).zip((0..).step_by(32)) {
@@ -33,7 +33,8 @@ fn to_hex(bytes: &[u8]) -> String {
 }
 
 fn golden(name: &str, bytes: &[u8]) {
-    // Cargo runs tests in their crate's folder; where they were compiled may be another checkout.
+    // Use a relative path: Cargo runs tests in the crate's directory, but they may have been compiled in another
+    // checkout.
     let path = PathBuf::from(format!("golden/{name}.hex"));
     let found = to_hex(bytes);
     if std::env::var("MERIDIAN_GOLDEN").is_ok_and(|value| value == "write") {
@@ -159,7 +160,7 @@ fn a_files_header() {
     assert_eq!(FileHeader::decode(&header.encode(&secret), &secret), Ok(header));
 }
 
-/// The same of a volume that has released a file: it is there twice.
+/// A header that lists released files is stored twice.
 #[test]
 fn a_files_header_that_names_released_files() {
     let disk = formatted(1);
@@ -171,7 +172,7 @@ fn a_files_header_that_names_released_files() {
     golden("file_header_released", &file[..2 * 4096]);
 }
 
-/// A volume as a whole: names, and what is in the files.
+/// Pins the file names and contents of a whole volume.
 #[test]
 fn a_volume() {
     let disk = formatted(1);

@@ -1,4 +1,4 @@
-//! A copy of a lane may have a hole: what its source had dropped when it came for it.
+//! Tests lanes with a gap: frames that the source dropped before this replica fetched them.
 
 use bytes::Bytes;
 use meridian_storage::index::{FrameEffects, Index, MemoryKeyValue};
@@ -20,7 +20,7 @@ fn place(seq: Seq) -> Place {
     Place { file: 1, at: 4096 * seq.0, len: 100 }
 }
 
-/// The log's frames, each received when its `seq` says.
+/// Builds chained headers whose HLC time equals their seq.
 fn headers(count: u64) -> Vec<FrameHeader> {
     let mut chain = Chain::GENESIS;
     let header = |seq| {
@@ -47,7 +47,8 @@ fn headers(count: u64) -> Vec<FrameHeader> {
     (1..=count).map(header).collect()
 }
 
-/// Frames 1 to 3 are here, of 4 to 6 a checkpoint tells, and then `more` come, whose producer's clock is slow.
+/// Builds an index with frames 1 to 3, a checkpoint for 4 to 6, and `extra_frames` more from a producer with a slow
+/// clock.
 fn copy(more: u64) -> Index {
     let index = Index::open(std::sync::Arc::new(MemoryKeyValue::new())).unwrap();
     let headers = headers(9);
@@ -60,7 +61,7 @@ fn copy(more: u64) -> Index {
         kept: None,
     };
     index.apply(SHARD, &[effects(1, 1), effects(2, 2), effects(3, 3)]).unwrap();
-    // The source has joined it with all that went before.
+    // The source has merged the checkpoint with all earlier frames.
     let mut run = Dropped::new(&headers[0], Timestamp(1));
     (2..=6).for_each(|seq| run.add(&headers[seq as usize - 1], Timestamp(seq)));
     let run = run.for_copy(Seq(4), |_, _| Some(Offset::ZERO));

@@ -1,4 +1,4 @@
-//! Any bytes at all: no panic, and no flip that goes unnoticed.
+//! Property tests: arbitrary bytes never cause a panic, and every bit flip is detected.
 
 use crate::common::{fields, formatted, shard};
 use bytes::Bytes;
@@ -84,7 +84,7 @@ proptest! {
         prop_assert!(!valid(&bytes));
     }
 
-    /// A volume into which anything was written opens, or says why not.
+    /// A volume with arbitrary contents either opens or returns an error.
     #[test]
     fn a_volume_of_any_bytes_is_no_panic(
         garbage in vec((0..8u64, 0..4096u64, vec(any::<u8>(), 1..200)), 1..6),
@@ -95,7 +95,7 @@ proptest! {
         let (volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
         let secret = volume.identity().secret;
         let (file, next) = (disk.open(&file_name(1)).unwrap(), volume.next_round());
-        // Rounds with right CRCs and any bytes for entries, with any length.
+        // Write rounds with valid CRCs but arbitrary entries and lengths.
         for (i, (body, len)) in bodies.iter().enumerate() {
             let at = (2 + i as u64) * 4096;
             let seed = Seed::new(&secret, 1);

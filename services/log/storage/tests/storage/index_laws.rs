@@ -1,4 +1,4 @@
-//! The laws of the typed index, over the twin in memory.
+//! Tests the index's invariants on the in-memory store.
 
 use std::sync::{Arc, Barrier};
 
@@ -15,11 +15,11 @@ use rand::{RngExt, SeedableRng};
 
 fn open() -> (Arc<MemoryKeyValue>, Index) {
     let kv = Arc::new(MemoryKeyValue::new());
-    let index = Index::open(kv.clone()).expect("a new index");
+    let index = Index::open(kv.clone()).expect("create index");
     (kv, index)
 }
 
-/// The first events of a shard, all in one lane and from its start.
+/// Returns the first `count` frames of one lane, renumbered as a shard's whole log.
 fn one_lane(world: &mut World, count: usize) -> Vec<FrameEffects> {
     let shard = *shards().iter().find(|shard| !lanes_in(**shard).is_empty()).expect("a shard with lanes");
     let frames = world.frames(shard, Seq(1), 400);
@@ -32,7 +32,7 @@ fn one_lane(world: &mut World, count: usize) -> Vec<FrameEffects> {
     rechained
 }
 
-/// Appends a frame behind others: with the next seq and their chain.
+/// Appends `frame` with the next seq and a matching chain.
 fn rechain(frames: &mut Vec<FrameEffects>, frame: FrameEffects) {
     let (seq, chain) =
         frames.last().map_or((Seq(1), Chain::GENESIS), |last| (last.header.seq.next(), last.header.chain));
@@ -53,9 +53,9 @@ fn holds_what_the_frames_up_to_its_marks_add_up_to_through_crashes() {
                 0 => {
                     let durable: Vec<_> = shards.iter().map(|&shard| index.checkpointed(shard)).collect();
                     kv.crash();
-                    index = Index::open(kv.clone()).expect("an index after a crash");
+                    index = Index::open(kv.clone()).expect("reopen index after crash");
                     for (&shard, durable) in shards.iter().zip(durable) {
-                        // This twin makes durable what a flush did and nothing else.
+                        // The in-memory store persists exactly what was flushed.
                         assert_eq!(index.applied(shard).expect("a mark"), durable, "seed {seed}");
                         assert_eq!(index.checkpointed(shard), durable, "seed {seed}");
                     }
@@ -71,7 +71,7 @@ fn holds_what_the_frames_up_to_its_marks_add_up_to_through_crashes() {
                     let shard = shards[rng.random_range(0..shards.len())];
                     let from = index.applied(shard).expect("a mark").map_or(Seq(1), |mark| mark.seq.next());
                     let run = world.frames(shard, from, rng.random_range(0..20));
-                    index.apply(shard, run).expect("the next frames");
+                    index.apply(shard, run).expect("apply frames");
                 }
             }
         }
@@ -124,7 +124,7 @@ fn a_refused_run_changes_nothing() {
         assert_eq!(index.apply(shard, &run), Err(expected));
         assert_eq!((index.applied(shard), index.lane(lane), index.places(shard, Seq(0), 99)), before);
     }
-    index.apply(shard, &good[2..]).expect("the right frames");
+    index.apply(shard, &good[2..]).expect("apply valid frames");
     assert_eq!(index.applied(shard), Ok(good.last().map(mark)));
 }
 
@@ -155,7 +155,7 @@ fn the_first_batch_that_reaches_a_time() {
     assert_eq!(at(0), None, "nothing is applied");
     index.apply(frames[0].header.shard_id(), &frames).expect("the frames");
     let base = |number: usize| Some(frames[number].header.base_offset);
-    // 50 and 200 come back after higher ones: their batches are the first for no time.
+    // The batches at 50 and 200 follow higher timestamps, so no lookup returns them.
     let expected = [(0, 0), (50, 0), (51, 0), (100, 0), (101, 3), (200, 3), (300, 3)];
     for (time, number) in expected {
         assert_eq!(at(time), base(number), "time {time}");
@@ -181,7 +181,7 @@ fn a_producer_is_known_by_its_last_five_batches_of_its_highest_epoch() {
         let state = index.producer(lane, id).expect("a producer").expect("known");
         (state.epoch.0, state.batches.iter().map(|batch| batch.first_sequence).collect::<Vec<_>>())
     };
-    // In runs of their own and in one: the same.
+    // The result is the same for single-frame runs and longer ones.
     for frame in &frames[..6] {
         index.apply(shard, std::slice::from_ref(frame)).expect("a frame");
     }
@@ -200,7 +200,7 @@ fn shards_are_applied_side_by_side_and_one_shard_once() {
     let shards = shards();
     let runs: Vec<Vec<FrameEffects>> =
         shards.iter().map(|&shard| world.frames(shard, Seq(1), 200).to_vec()).collect();
-    // Each shard is applied by two threads at once, run by run; each run is taken from exactly one of them.
+    // Two threads race to apply each shard; exactly one of them must succeed for each run.
     let start = Barrier::new(2 * shards.len());
     let taken: usize = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..2 * shards.len())
@@ -212,7 +212,8 @@ fn shards_are_applied_side_by_side_and_one_shard_once() {
                     let apply = |run: &[FrameEffects]| loop {
                         match index.apply(shard, run) {
                             Ok(()) => return true,
-                            // Too early: the other thread is behind. Too late: it has taken this one.
+                            // Wait if an earlier run is still missing; give up if the other thread has applied this
+                            // one.
                             Err(IndexError::NotNext { expected, got, .. }) if expected < got => {
                                 std::thread::yield_now();
                             }
@@ -276,7 +277,7 @@ fn an_index_of_format_3_opens_and_stays_one_until_its_first_transaction() {
     assert!(is_of(4), "and from now on not, whatever is lost");
 }
 
-/// As format 1 has them: a row for each frame.
+/// Rewrites the index in format 1, with one row per frame.
 fn as_in_format_1(index: &Index, kv: &MemoryKeyValue, from: Seq) {
     for shard in shards() {
         for (seq, place) in index.places(shard, from, usize::MAX).expect("places") {
@@ -307,7 +308,7 @@ fn an_index_of_format_1_goes_on_in_this_one() {
         let mut world = World::new(seed);
         let (kv, index) = open();
         for shard in shards() {
-            // One frame at a time: so no row of more than one is left under what is put in their place.
+            // Apply one frame at a time, so that no multi-frame row survives the rewrite.
             for frame in world.frames(shard, Seq(1), 50).to_vec() {
                 index.apply(shard, &[frame]).expect("a frame");
             }
@@ -323,13 +324,13 @@ fn an_index_of_format_1_goes_on_in_this_one() {
             }
         }
         world.check(&index);
-        // What was stored again is found again, in rows of either format, and nothing beside it is touched.
+        // Relocation works in rows of either format and leaves other frames untouched.
         for shard in shards() {
             let frames = world.frames(shard, Seq(1), 250).to_vec();
             let moved: Vec<_> = (frames.iter().step_by(3))
                 .map(|frame| (frame.header, Place { file: 1000 + frame.place.file, ..frame.place }))
                 .collect();
-            index.relocate(shard, &moved).expect("frames that are applied");
+            index.relocate(shard, &moved).expect("relocate applied frames");
             let places = index.places(shard, Seq(1), usize::MAX).expect("places");
             assert_eq!(places.len(), frames.len());
             for (number, ((seq, place), frame)) in places.into_iter().zip(&frames).enumerate() {
@@ -341,7 +342,7 @@ fn an_index_of_format_1_goes_on_in_this_one() {
                     assert_eq!(located.expect("a read").expect("a frame").place, place);
                 }
             }
-            // Of two, the second is said to be another frame than it is: neither is changed.
+            // The second of two relocations names the wrong frame, so neither takes effect.
             let events = frames.iter().find(|frame| frame.header.events > 0).expect("a frame of events");
             let seq = events.header.seq.next();
             let other = (FrameHeader { seq, ..events.header }, Place { file: 5000, ..events.place });

@@ -1,9 +1,9 @@
-//! The index over the volume, through power cuts: fault 31, without settling.
+//! Tests the index together with the volume across power cuts, without compaction (fault 31).
 //!
-//! Real volume code over the simulated disk, the real index over the twin in memory. Frames are applied once their round
-//! is synced, some at once, some late, some never, for they are truncated first. The index is flushed when the dice say so,
-//! also between the cut of the power and the end of the process. After each cut: no mark is past the volume, every place
-//! in the index is read as the (shard, seq) that it stands for, and what lies above the marks is replayed.
+//! The volume runs on the simulated disk and the index on the in-memory store. Synced frames are applied immediately,
+//! late, or never if they are truncated first. The index is flushed at random, even between the power cut and the
+//! process exit. After each cut, no mark is past the volume, every indexed location holds the right frame, and frames
+//! above the marks are replayed.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -29,7 +29,7 @@ const LIVES: u64 = 4;
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 32 << 10, stock: 1, reserve_bytes: 0 };
 
-/// A shard's headers by seq: those that are synced, and with what was replayed those that are in the index.
+/// A shard's synced or replayed frames, by seq.
 type Log = BTreeMap<Seq, (FrameHeader, Place)>;
 
 struct World {
@@ -38,14 +38,14 @@ struct World {
     disk: SimDisk,
     kv: Arc<MemoryKeyValue>,
     index: Index,
-    /// Synced, and not truncated.
+    /// Frames that are synced and not truncated.
     logs: BTreeMap<ShardId, Log>,
     found: Found,
-    /// Of the process that runs.
+    /// Replay points of the current process.
     replay_points: ReplayPoints,
 }
 
-/// What the seeds have met, so that the test knows that it tested.
+/// Counts the situations exercised, to check that the test covers them.
 #[derive(Default)]
 struct Found {
     behind: u64,
@@ -66,7 +66,7 @@ fn the_index_never_points_past_its_volume() {
             world.lose_power();
         }
         let mut volume = world.recover();
-        world.append(&mut volume).expect("a disk that works");
+        world.append(&mut volume).expect("append");
         found = world.found;
     }
     assert!(
@@ -75,13 +75,13 @@ fn the_index_never_points_past_its_volume() {
     assert!(found.passed > SEEDS / 4 && found.whole > SEEDS, "{} and {}", found.passed, found.whole);
 }
 
-/// Whatever an index claims: a place of another frame, or of none, is not served.
+/// A read fails if the location holds another frame or none.
 #[test]
 fn a_place_of_another_frame_is_refused() {
     let mut world = World::new(1, Found::default());
     let mut volume = world.recover();
     while world.logs.values().filter(|log| log.len() >= 2).count() < 2 {
-        world.append(&mut volume).expect("a disk that works");
+        world.append(&mut volume).expect("append");
     }
     let reader = volume.reader();
     let places: Vec<(ShardId, Seq, Place)> = (world.logs.iter())
@@ -95,7 +95,7 @@ fn a_place_of_another_frame_is_refused() {
         for &(other_shard, other_seq, _) in &places {
             let read = reader.read_expecting(place, other_shard, other_seq);
             if (other_shard, other_seq) == (shard, seq) {
-                assert_eq!(read.expect("its own frame").header.seq, seq);
+                assert_eq!(read.expect("read matching frame").header.seq, seq);
             } else {
                 assert!(matches!(read, Err(ReadError::Other { .. })), "{read:?}");
             }
@@ -103,7 +103,7 @@ fn a_place_of_another_frame_is_refused() {
     }
 }
 
-/// Where a replay point does not hold, everything is read, and what is wrong is found.
+/// With an invalid replay point, recovery reads everything and finds any damage.
 #[test]
 fn a_restart_that_does_not_hold_is_not_begun_at() {
     type Spoil = fn(&World) -> bool;
@@ -125,9 +125,9 @@ fn a_restart_that_does_not_hold_is_not_begun_at() {
         let mut world = World::new(3, Found::default());
         let mut volume = world.recover();
         while ReplayPoint::of(&world.index).expect("an index").is_none() {
-            world.append(&mut volume).expect("a disk that works");
+            world.append(&mut volume).expect("append");
             shards().for_each(|shard| world.apply(shard));
-            world.replay_points.keep_in(&world.index, false).expect("a replay point");
+            world.replay_points.keep_in(&world.index, false).expect("save replay point");
         }
         drop(volume);
         assert!(spoil(&world), "{what}");
@@ -142,7 +142,7 @@ fn a_restart_that_does_not_hold_is_not_begun_at() {
         let is_damaged = ["a file is lost", "a header is damaged", "the file to begin at has another header"];
         assert_eq!(!short.damage.is_empty(), is_damaged.contains(&what), "{what}: {:?}", short.damage);
 
-        // An index that knows less than the replay point says.
+        // The replay point is also ignored if the index is behind it.
         let none = |_: ShardId| Seq::ZERO;
         let all = Volume::open_at(Arc::new(world.disk.clone()), CONFIG, replay_point.as_ref(), &none);
         assert_eq!(all.expect(what).1.files_passed, 0, "{what}");
@@ -153,9 +153,9 @@ impl World {
     fn new(seed: u64, found: Found) -> Self {
         let disk = SimDisk::new(seed);
         let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
-        DiskIdentity::format_as(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("a formatted folder");
+        DiskIdentity::format_as(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
         let kv = Arc::new(MemoryKeyValue::new());
-        let index = Index::open(kv.clone()).expect("a new index");
+        let index = Index::open(kv.clone()).expect("create index");
         Self {
             seed,
             rng: StdRng::seed_from_u64(seed),
@@ -172,19 +172,19 @@ impl World {
         self.index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq)
     }
 
-    /// One process, until the disk stops.
+    /// Runs one process until the disk crashes.
     fn live(&mut self) {
         let mut volume = self.recover();
         self.disk.crash_at(self.disk.ops() + self.rng.random_range(1..60));
         loop {
-            // What is being truncated is not committed, so it must not be applied beside: first this, then that.
+            // Apply before appending, because frames that are being truncated must not be applied.
             for shard in shards() {
                 if self.rng.random_bool(0.4) {
                     self.apply(shard);
                 }
             }
             if self.rng.random_bool(0.2) {
-                self.replay_points.keep_in(&self.index, false).expect("a replay point");
+                self.replay_points.keep_in(&self.index, false).expect("save replay point");
                 self.index.flush().expect("a flush");
             }
             if self.append(&mut volume).is_err() {
@@ -193,7 +193,7 @@ impl World {
         }
     }
 
-    /// Writes one round: the next frames of some shards, now and then after a truncation of some that are not applied.
+    /// Writes one round of new frames, sometimes after truncating unapplied ones.
     fn append(&mut self, volume: &mut Volume) -> Result<(), WriteError> {
         let mut logs = self.logs.clone();
         let mut entries = Vec::new();
@@ -231,36 +231,36 @@ impl World {
         Ok(())
     }
 
-    /// Applies some of what is synced and is not applied yet.
+    /// Applies some of the synced but unapplied frames.
     fn apply(&mut self, shard: ShardId) {
         let Some(log) = self.logs.get(&shard) else { return };
         let waiting = log.range((Bound::Excluded(self.applied(shard)), Bound::Unbounded));
         let count = self.rng.random_range(0..6);
         let run: Vec<FrameEffects> =
             waiting.take(count).map(|(_, (header, place))| effects(header, *place)).collect();
-        self.index.apply(shard, &run).expect("the next frames");
+        self.index.apply(shard, &run).expect("apply frames");
     }
 
     fn lose_power(&mut self) {
-        // The disk has stopped, the process has not noticed yet: what it flushes now is on the index's disk all the same.
+        // The process has not noticed the volume's failure yet, and can still flush the index to its own disk.
         if self.rng.random_bool(0.5) {
             self.index.flush().expect("a flush");
         }
         let loss = [PowerLoss::Nothing, PowerLoss::Everything, PowerLoss::Any][self.rng.random_range(0..3)];
         self.disk.lose_power(loss);
         self.kv.crash();
-        self.index = Index::open(self.kv.clone()).expect("an index after a crash");
+        self.index = Index::open(self.kv.clone()).expect("reopen index after crash");
     }
 
-    /// Opens the volume, holds the index against it, and replays what lies above the marks.
+    /// Opens the volume, checks the index against it, and replays the frames above the marks.
     fn recover(&mut self) -> Volume {
         let applied = |shard| self.index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
         let disk = || Arc::new(self.disk.clone());
         let replay_point = ReplayPoint::of(&self.index).expect("an index");
-        let (_, whole) = Volume::open(disk(), CONFIG, &applied).expect("a volume after a power cut");
-        // What is read from a replay point on comes to what all of it comes to.
+        let (_, whole) = Volume::open(disk(), CONFIG, &applied).expect("open volume after power cut");
+        // Recovery from a replay point must match a full recovery.
         let (at_restart, short) =
-            Volume::open_at(disk(), CONFIG, replay_point.as_ref(), &applied).expect("the same volume");
+            Volume::open_at(disk(), CONFIG, replay_point.as_ref(), &applied).expect("open volume at replay point");
         assert_eq!(short.shards, whole.shards, "seed {}, {replay_point:?}", self.seed);
         assert_eq!(short.promises, whole.promises, "seed {}, {replay_point:?}", self.seed);
         self.found.passed += u64::from(short.files_passed > 0);
@@ -269,7 +269,7 @@ impl World {
             (at_restart, short)
         } else {
             drop(at_restart);
-            Volume::open(disk(), CONFIG, &applied).expect("the same volume")
+            Volume::open(disk(), CONFIG, &applied).expect("reopen volume")
         };
         self.replay_points = volume.replay_points();
         let reader = volume.reader();
@@ -301,14 +301,14 @@ impl World {
             let mut log: Log = before.get(&shard).cloned().unwrap_or_default();
             log.retain(|seq, _| *seq <= applied(shard));
             for &(seq, place) in &stored.frames {
-                let frame = reader.read_expecting(place, shard, seq).expect("a frame that was recovered");
+                let frame = reader.read_expecting(place, shard, seq).expect("read recovered frame");
                 log.insert(seq, (frame.header, place));
                 self.found.replayed += 1;
             }
             self.found.behind += u64::from(!stored.frames.is_empty());
             let run: Vec<FrameEffects> =
                 stored.frames.iter().map(|(seq, place)| effects(&log[seq].0, *place)).collect();
-            // Some are left for later, as they are while they are not known to be committed.
+            // Leave some frames unapplied, as if they were not yet known to be committed.
             let run = &run[..self.rng.random_range(0..=run.len())];
             self.index.apply(shard, run).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
             self.logs.insert(shard, log);
@@ -321,7 +321,7 @@ fn shards() -> impl Iterator<Item = ShardId> {
     (0..SHARDS).map(|no| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) })
 }
 
-/// The frame after `last`. A shard has one lane here.
+/// Builds the frame after `last`. Each shard has one lane in this test.
 fn next_frame(shard: ShardId, last: Option<&FrameHeader>, rng: &mut StdRng) -> Frame {
     let fields = FrameHeader {
         kind: FrameKind::Events,

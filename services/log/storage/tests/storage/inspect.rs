@@ -1,4 +1,5 @@
-//! What whoever looks at a disk is told, and that it is left as it was. That it is what a start would find is shown in `volume_damage.rs`.
+//! Tests that inspection reports a disk's contents and changes nothing. `volume_damage.rs` checks that it agrees with
+//! recovery.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
@@ -35,7 +36,7 @@ fn read(disk: &Arc<ReadOnlyDisk>) -> Result<StoredVolume, VolumeError> {
     StoredVolume::read(disk, &StoredIndex::default(), &|_| {})
 }
 
-/// Whatever was truncated and written anew: what is told of shards and lanes is what stands.
+/// After any truncations and rewrites, the shard and lane summaries describe the surviving frames.
 #[test]
 fn what_stands_is_added_up() {
     for seed in seeds(50) {
@@ -71,7 +72,7 @@ fn what_stands_is_added_up() {
             assert_eq!(lane.map(|(lane, found)| (*lane, found.end)), ends, "seed {seed}: {id}");
             assert!(lane.is_none_or(|(_, found)| found.start == Offset(10)));
         }
-        // Entry by entry it is the same.
+        // A scan of the individual entries agrees with the summary.
         let secret = DiskIdentity::read(&*looked).unwrap().secret;
         let scanned = files(&looked).unwrap().into_iter().map(|file| scan(&looked, &secret, file).unwrap());
         let rounds: Vec<_> = scanned.flat_map(|file| file.rounds).collect();
@@ -82,7 +83,7 @@ fn what_stands_is_added_up() {
     }
 }
 
-/// Of frames that were settled only their copies tell, once the file is gone that they were written to.
+/// Once their original file is gone, compacted frames are known only from their copies.
 #[test]
 fn lanes_of_settled_frames_are_told() {
     let disk = formatted(1);
@@ -97,7 +98,7 @@ fn lanes_of_settled_frames_are_told() {
     let (file, _) = volume.reader().end();
     volume.release(&[], &[]).unwrap();
     let last_round = volume.next_round() - 1;
-    // The first one is dropped, and a checkpoint stands for it.
+    // The first frame is dropped and replaced by a checkpoint.
     let checkpoint = Dropped::new(&frames[0].header, Timestamp(1)).frame();
     volume.write_round(&[checkpoint, frames[1].clone(), frames[2].clone()].map(Entry::Moved)).unwrap();
     assert_eq!(volume.release(&[(file, last_round)], &[]).unwrap(), [file]);
@@ -115,7 +116,7 @@ fn lanes_of_settled_frames_are_told() {
     assert_eq!(told(), (vec![(lane, shard(0), Offset(20)..Offset(50))], Seq(1)), "and the log goes on");
 }
 
-/// A start passes files of which the index has everything. What is damaged in them is told all the same.
+/// Startup skips files that the index fully covers, but inspection still reports their damage.
 #[test]
 fn damage_that_a_start_passes_is_told() {
     let disk = formatted(1);
@@ -157,7 +158,7 @@ fn damage_that_a_start_passes_is_told() {
     assert_eq!(stored.marks[&shard(0)].seq, Seq(30));
     assert!(stored.lanes.values().all(|lane| lane.end == Offset(300)) && stored.replay_point.is_some());
 
-    // A bit of the first frame's payload.
+    // Flip a bit in the first frame's payload.
     disk.flip(&meridian_storage::volume::file_name(1), places[0].at + 100, 1);
     let (_folder, looked) = laid_out(&disk);
     let found = StoredVolume::read(&looked, &stored, &|_| {}).unwrap();
@@ -168,7 +169,7 @@ fn damage_that_a_start_passes_is_told() {
     let start = Volume::open_at(disk.clone(), CONFIG, stored.replay_point.as_ref(), &|_| Seq(30)).unwrap().1;
     assert_eq!(found.start, start, "as a start has it");
 
-    // An index of another log.
+    // Use an index that belongs to another log.
     let other = AppliedMark { chain: Chain::GENESIS, ..stored.marks[&shard(0)] };
     let other = StoredIndex { marks: [(shard(0), other)].into(), ..StoredIndex::default() };
     let found = StoredVolume::read(&looked, &other, &|_| {}).unwrap();
@@ -189,7 +190,7 @@ fn a_round_that_was_cut_off_is_told_as_a_start_has_it() {
     assert_eq!(found.start, start);
 }
 
-/// Rounds that went with a file are no damage of the files around it.
+/// Rounds lost with a missing file are not attributed to the neighbouring files.
 #[test]
 fn files_that_are_gone_are_told_by_their_numbers() {
     let disk = formatted(1);
@@ -214,13 +215,13 @@ fn files_that_are_gone_are_told_by_their_numbers() {
     assert_eq!(missing(&[1]), [[1..=1]]);
     assert_eq!(missing(&[2, 3]), [[2..=3]]);
     assert_eq!(missing(&[2, 4]), [[2..=2], [4..=4]]);
-    // A round that its own file has lost, beside a file that is gone.
+    // Lose a round inside an existing file, next to a missing file.
     disk.zero(&meridian_storage::volume::file_name(3), 5 * 4096, 4096);
     let found = missing(&[4]);
     assert!(found.len() == 2 && found[0].is_empty() && found[1] == [4..=4], "{found:?}");
 }
 
-/// An index of an older format, which a start would mark as its own.
+/// A start would upgrade the index's format; inspection must not.
 #[test]
 fn an_older_index_stays_one() {
     let folder = tempfile::tempdir().unwrap();
@@ -238,7 +239,7 @@ fn an_older_index_stays_one() {
     assert!(!folder.path().join("nowhere").exists());
 }
 
-/// Makes a folder and its files readable alone, or lets them be written again. (Root may write all the same.)
+/// Makes a directory and its files read-only or writable. Root can write regardless.
 fn protect(folder: &Path, is_on: bool) {
     let (file, dir) = if is_on { (0o400, 0o500) } else { (0o600, 0o700) };
     for entry in std::fs::read_dir(folder).unwrap() {
@@ -267,7 +268,7 @@ fn it_is_read_where_nothing_may_be_written_and_refused_for_a_starts_reasons() {
     let name = meridian_storage::volume::file_name(1);
     assert!(looked.open(&name).unwrap().write_at(&[1], 0).is_err());
 
-    // A file that was cut off behind its rounds has lost nothing; the next start begins another.
+    // A file truncated after its last round has lost nothing; the next start rolls to a new file.
     std::fs::File::options().write(true).open(folder.path().join(&name)).unwrap().set_len(10 * 4096).unwrap();
     let cut = read(&looked).unwrap();
     assert!(cut.contents.files[0].is_cut && cut.all.damage.is_empty());

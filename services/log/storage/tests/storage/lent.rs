@@ -1,4 +1,4 @@
-//! A full disk lends room to whoever makes some, and to nobody else.
+//! Tests that on a full disk only compaction may borrow from the reserve.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use meridian_storage::{
 use meridian_types::{LogEpoch, Seq};
 
 const FILE: u64 = 64 * 4096;
-/// Six pieces of half a file are set aside.
+/// The reserve holds six pieces of half a file each.
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: FILE, max_round_bytes: 8 * 4096, stock: 1, reserve_bytes: 4 * FILE };
 const LONG: Duration = Duration::from_secs(20);
@@ -23,7 +23,7 @@ struct Process {
     handle: WriterHandle,
     thread: JoinHandle<()>,
     reader: VolumeReader,
-    /// Where the log went on.
+    /// The seq after the recovered log's last frame.
     next: Seq,
 }
 
@@ -43,7 +43,7 @@ impl Process {
         self.thread.join().unwrap();
     }
 
-    /// Publishes frames. Tells when the last one is stored.
+    /// Submits frames and returns a receiver that fires once all are stored.
     fn publish(&self, frames: &[Frame]) -> Receiver<Flushed> {
         let (send, receive) = channel();
         let entries = frames.iter().cloned().map(Entry::Frame).collect();
@@ -52,7 +52,7 @@ impl Process {
         receive
     }
 
-    /// Stores frames again until there is no room for that. The files that took them, one for each time.
+    /// Rewrites `frames` repeatedly until space runs out. Returns the file number of each copy.
     fn store_again(&self, frames: &[Frame], may_borrow: bool) -> Vec<u64> {
         let moved: Vec<Entry> = frames.iter().cloned().map(Entry::Moved).collect();
         let written = std::iter::from_fn(|| self.handle.write_beside(&moved, may_borrow).unwrap());
@@ -64,7 +64,7 @@ fn waits(published: &Receiver<Flushed>) -> bool {
     published.recv_timeout(Duration::from_millis(250)).is_err()
 }
 
-/// A shard's log: a hundred frames or so fill a file.
+/// Builds a shard's log. About a hundred frames fill a file.
 fn log(frames: usize) -> Vec<Frame> {
     let mut model = Model::default();
     let next = |_| {
@@ -80,7 +80,7 @@ fn what_waits_for_room_does_not_take_what_is_lent() {
     let disk = formatted(1);
     let process = Process::start(&disk);
     let frames = log(600);
-    // Somebody else has taken the rest.
+    // Another process has filled the disk.
     disk.set_capacity(disk.used());
     let published = process.publish(&frames);
     assert!(waits(&published) && process.handle.is_full());
@@ -112,7 +112,7 @@ fn what_is_lent_is_kept_for_whoever_makes_room_also_after_a_restart() {
     let (last, _) = process.reader.end();
     while process.reader.end().0 == last {
         let moved = Entry::Moved(frames[0].clone());
-        process.handle.write_beside(&[moved], true).unwrap().expect("one is lent");
+        process.handle.write_beside(&[moved], true).unwrap().expect("a file should be borrowed");
     }
     process.end();
 
@@ -131,12 +131,12 @@ fn what_is_lent_is_kept_for_whoever_makes_room_also_after_a_restart() {
     let files: Vec<(u64, u64)> = (1..=6)
         .map(|file| (file, process.reader.scan(file).unwrap().unwrap().rounds.last().unwrap().header.number))
         .collect();
-    let gone = process.handle.release(&files, &[]).unwrap().expect("there is always one to go on in");
+    let gone = process.handle.release(&files, &[]).unwrap().expect("release should always have a file to roll to");
     assert_eq!(gone.len(), files.len());
     assert!(waits(&published));
     for file in gone {
         process.handle.remove(&process.reader, file).unwrap();
     }
-    published.recv_timeout(LONG).expect("there is room again");
+    published.recv_timeout(LONG).expect("publish should resume after space is freed");
     process.end();
 }

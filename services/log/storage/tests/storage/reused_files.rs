@@ -1,4 +1,4 @@
-//! Files that are released and used again: what they have left is never taken for a round, nor for a part of one, and soon gone.
+//! Tests that old data in recycled files is never mistaken for a round or part of one, and is erased soon.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,15 +17,15 @@ use rand::{RngExt, SeedableRng};
 
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 8192, stock: 0, reserve_bytes: 0 };
-/// So that entries begin where blocks do: a round is two blocks, and the second one begins with its promise.
+/// Aligns entries with blocks: a round takes two blocks, and the second starts with its promise.
 const PAYLOAD: usize = BLOCK - 64 - 88;
 
-/// One shard's log, as it was acknowledged.
+/// The acknowledged contents of one shard's log.
 struct Log {
     disk: Arc<SimDisk>,
     frames: Vec<Frame>,
     promise: Option<Promise>,
-    /// Released files held nothing above it.
+    /// The highest seq in any released file.
     applied: Seq,
 }
 
@@ -64,7 +64,7 @@ impl Log {
         Ok(())
     }
 
-    /// Releases all files but the one that is written to, as if everything in them were dropped.
+    /// Releases all files except the current one, as if all their frames were dropped.
     fn release(&mut self, volume: &mut Volume) -> Result<(), WriteError> {
         let reader = volume.reader();
         let mut files = reader.all_files();
@@ -84,10 +84,10 @@ impl Log {
 
     fn open(&self) -> (Volume, Recovered) {
         let applied = self.applied;
-        Volume::open(self.disk.clone(), CONFIG, &|_| applied).expect("a disk that works")
+        Volume::open(self.disk.clone(), CONFIG, &|_| applied).expect("open volume")
     }
 
-    /// Whether exactly this stands.
+    /// Returns whether the recovered state matches this log exactly.
     fn stands(&self, volume: &Volume, recovered: &Recovered) -> bool {
         assert!(recovered.damage.is_empty() && !recovered.hidden, "{:?}", recovered.damage);
         let found = recovered.shards.get(&id()).cloned().unwrap_or_default();
@@ -98,7 +98,7 @@ impl Log {
             && recovered.promises.get(&id()).copied() == self.promise
     }
 
-    /// How many rounds of released files lie in those that are used again.
+    /// Counts the stale rounds in recycled files.
     fn leftovers(&self) -> usize {
         let names = self.disk.list().expect("a folder");
         let numbers = names.iter().filter_map(|name| file_number(name));
@@ -112,17 +112,17 @@ impl Log {
     }
 }
 
-/// What `disk check` says is what a start finds.
+/// Inspects the disk as `disk check` does, which must agree with a start.
 fn look(disk: &SimDisk) -> Recovered {
     let folder = tempfile::tempdir().expect("a folder");
     lay_out(disk, folder.path());
     let looked = Arc::new(ReadOnlyDisk::open(folder.path()).expect("a folder"));
-    let found = StoredVolume::read(&looked, &StoredIndex::default(), &|_| {}).expect("a sound volume");
+    let found = StoredVolume::read(&looked, &StoredIndex::default(), &|_| {}).expect("inspect volume");
     assert!(found.contents.spoilt.is_empty());
     found.all
 }
 
-/// The power is cut at any step, and any of what was not synced is left: exactly the synced rounds come back, or one more.
+/// After a power cut at any step, exactly the synced rounds are recovered, plus at most the one in flight.
 #[test]
 fn what_a_released_file_has_left_never_comes_back() {
     let (mut used, mut torn, mut survived) = (0, 0, 0);
@@ -132,7 +132,7 @@ fn what_a_released_file_has_left_never_comes_back() {
         for _ in 0..6 {
             let (mut volume, recovered) = log.open();
             if !log.stands(&volume, &recovered) {
-                // The round that was under way is there as a whole.
+                // The in-flight round survived whole.
                 let payload = recovered.shards[&id()].last.expect("a frame").payload_len as usize;
                 let (frames, promise) = log.round(payload);
                 log.frames.extend(frames);
@@ -164,7 +164,7 @@ fn what_a_released_file_has_left_never_comes_back() {
         }
         if seed.is_multiple_of(50) {
             let looked = look(&log.disk);
-            let found = Volume::open(log.disk.clone(), CONFIG, &|_| Seq::ZERO).expect("a disk that works").1;
+            let found = Volume::open(log.disk.clone(), CONFIG, &|_| Seq::ZERO).expect("open volume").1;
             assert_eq!(looked, found, "seed {seed}");
         }
     }
@@ -173,30 +173,30 @@ fn what_a_released_file_has_left_never_comes_back() {
     assert!(std::env::var("MERIDIAN_SEED").is_ok() || all.iter().all(|count| *count > 10), "{all:?}");
 }
 
-/// A log whose newest file was used before, twice, and what each of its blocks was before it was written.
+/// Builds a log whose newest file has been recycled twice. Also returns that file's number and previous contents.
 fn over_leftovers() -> (Log, u64, Vec<u8>) {
     let mut log = Log::new(1);
     let (mut volume, _) = log.open();
     loop {
         for _ in 0..30 {
-            log.write(&mut volume, PAYLOAD).expect("a disk that works");
+            log.write(&mut volume, PAYLOAD).expect("write round");
         }
-        log.release(&mut volume).expect("a disk that works");
+        log.release(&mut volume).expect("release files");
         let names = log.disk.list().expect("a folder");
         let stocked: BTreeMap<String, Vec<u8>> = names
             .into_iter()
             .filter(|name| name.ends_with("-used"))
             .map(|name| (name.clone(), log.disk.contents(&name).expect("a file")))
             .collect();
-        // To the end of the current file, and on into one that was used.
+        // Fill the current file and roll into a recycled one.
         let (mut last, synced) = volume.reader().end();
         assert!(synced <= CONFIG.file_bytes);
         while volume.reader().end().0 == last {
-            log.write(&mut volume, PAYLOAD).expect("a disk that works");
+            log.write(&mut volume, PAYLOAD).expect("write round");
         }
         last = volume.reader().end().0;
         let written = log.disk.contents(&file_name(last)).expect("a file");
-        // Its rounds lay where they lie now: behind a header of two blocks.
+        // Pick a file whose old rounds had the same offsets, after a two-block header.
         let tail = 8 * BLOCK..;
         let is_it = |bytes: &&Vec<u8>| {
             bytes[tail.clone()] == written[tail.clone()]
@@ -204,16 +204,16 @@ fn over_leftovers() -> (Log, u64, Vec<u8>) {
         };
         if let Some(before) = stocked.values().find(is_it) {
             for _ in 0..2 {
-                log.write(&mut volume, PAYLOAD).expect("a disk that works");
+                log.write(&mut volume, PAYLOAD).expect("write round");
             }
             assert_eq!(volume.reader().end().0, last);
-            volume.write_idle_round().expect("a disk that works");
+            volume.write_idle_round().expect("write idle round");
             return (log, last, before.clone());
         }
     }
 }
 
-/// A disk that has confirmed a write and dropped it shows what was there before, which may be older entries, whole.
+/// A disk that acknowledges and then drops a write exposes the old data, which may be intact older entries.
 #[test]
 fn what_is_left_never_passes_for_entries_of_a_round() {
     let (log, file, before) = over_leftovers();
@@ -224,13 +224,13 @@ fn what_is_left_never_passes_for_entries_of_a_round() {
     assert!(blocks.len() >= 6);
     let sound = look(&log.disk).shards[&id()].frames.clone();
     let mut begins_with_a_record = 0;
-    // The last one is the empty round, which nothing proves.
+    // Skip the final empty round, since no later round proves that it was written.
     for block in &blocks[..blocks.len() - 1] {
         let at = block * BLOCK;
         begins_with_a_record += usize::from(before[at] == 0x81);
         let put = |bytes: &[u8]| {
             let open = log.disk.open(&name).expect("a file");
-            open.write_at(&bytes[at..at + BLOCK], at as u64).expect("a disk that works");
+            open.write_at(&bytes[at..at + BLOCK], at as u64).expect("write block");
         };
         put(&before);
         let looked = look(&log.disk);
@@ -239,7 +239,7 @@ fn what_is_left_never_passes_for_entries_of_a_round() {
         let found = &looked.shards[&id()];
         let promise = looked.promises.get(&id()).copied();
         assert!(promise == log.promise || found.promise_hidden, "block {block}: {promise:?}");
-        // No more is lost than that round, and it is said.
+        // Only that round's frames are lost, and the loss is reported.
         let lost: Vec<Seq> =
             sound.iter().filter(|known| !found.frames.contains(known)).map(|(seq, _)| *seq).collect();
         assert!(lost.len() <= 2 && found.frames.len() + lost.len() == sound.len(), "block {block}: {lost:?}");
@@ -252,19 +252,19 @@ fn what_is_left_never_passes_for_entries_of_a_round() {
     assert!(look(&log.disk).damage.is_empty());
 }
 
-/// Events that are not kept leave the disk, also where nothing is written any more.
+/// Deleted events are erased from the disk even if nothing more is written.
 #[test]
 fn leftovers_go() {
     let mut log = Log::new(1);
     let (mut volume, _) = log.open();
     let mut had_some = false;
     for round in 0..200 {
-        log.write(&mut volume, PAYLOAD).expect("a disk that works");
+        log.write(&mut volume, PAYLOAD).expect("write round");
         if round % 30 == 0 {
-            log.release(&mut volume).expect("a disk that works");
+            log.release(&mut volume).expect("release files");
         }
         had_some |= log.leftovers() > 0;
-        // Only the file that is written to has any.
+        // Only the current file may hold leftovers.
         let newest = volume.reader().end().0;
         for (file, _) in volume.reader().all_files() {
             let scanned = log.disk.contents(&file_name(file)).expect("a file");
@@ -274,26 +274,26 @@ fn leftovers_go() {
         }
     }
     assert!(had_some);
-    log.release(&mut volume).expect("a disk that works");
-    volume.forget_leftovers().expect("a disk that works");
+    log.release(&mut volume).expect("release files");
+    volume.forget_leftovers().expect("erase leftovers");
     assert_eq!(log.leftovers(), 0);
     assert!(log.disk.list().expect("a folder").iter().all(|name| !name.ends_with("-used")));
-    log.write(&mut volume, PAYLOAD).expect("a disk that works");
+    log.write(&mut volume, PAYLOAD).expect("write round");
     log.disk.lose_power(PowerLoss::Nothing);
     let (volume, recovered) = log.open();
     assert!(log.stands(&volume, &recovered));
 }
 
-/// The list of released files is there twice: one damaged block does not make their rounds look lost.
+/// The list of released files is stored twice, so one damaged block does not make their rounds appear lost.
 #[test]
 fn a_damaged_header_costs_no_released_file() {
     let mut log = Log::new(1);
     let (mut volume, _) = log.open();
     for _ in 0..30 {
-        log.write(&mut volume, PAYLOAD).expect("a disk that works");
+        log.write(&mut volume, PAYLOAD).expect("write round");
     }
-    log.release(&mut volume).expect("a disk that works");
-    log.write(&mut volume, PAYLOAD).expect("a disk that works");
+    log.release(&mut volume).expect("release files");
+    log.write(&mut volume, PAYLOAD).expect("write round");
     let name = file_name(volume.reader().end().0);
     drop(volume);
     for copy in [0, BLOCK as u64] {

@@ -1,8 +1,8 @@
-//! Settling through power cuts: lanes are trimmed, files settled and released, and whatever is kept is read, with the index or without it.
+//! Tests trimming, compaction and file release across power cuts, with and without the index.
 //!
-//! Each shard has a lane that is kept for ever and one that is soon trimmed, and now and then frames that are truncated. The power is cut at any
-//! step of the disk. After each cut what is kept reads as it was written, each lane ends where it ended, producers are remembered as ever, nothing
-//! is back that was truncated, and the log goes on without a hole that no checkpoint tells of.
+//! Each shard has one retained lane, one quickly trimmed lane and occasional truncated frames. The power is cut at any
+//! disk operation. Afterwards, retained data reads back unchanged, lane ends and producer state are preserved, no
+//! truncated frame reappears, and every gap in the log is covered by a checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -49,9 +49,9 @@ struct World {
     kv: Arc<MemoryKeyValue>,
     index: Index,
     replay_points: ReplayPoints,
-    /// All that was ever synced, by seq.
+    /// Every frame ever synced, in seq order.
     logs: BTreeMap<ShardId, Vec<Frame>>,
-    /// What was truncated, by its chain.
+    /// Chain hashes of the truncated frames.
     truncated: BTreeSet<[u8; 16]>,
     found: Found,
 }
@@ -71,7 +71,7 @@ fn what_is_kept_outlives_settling_and_power_cuts() {
             world.end(Some(loss));
         }
         let mut volume = world.recover();
-        world.append(&mut volume).expect("a disk that works");
+        world.append(&mut volume).expect("append");
         found = world.found;
     }
     let Found { settled, released, reused, without_index, passed, read } = found;
@@ -79,7 +79,7 @@ fn what_is_kept_outlives_settling_and_power_cuts() {
     assert!(std::env::var("MERIDIAN_SEED").is_ok() || all.iter().all(|count| *count > SEEDS / 2), "{all:?}");
 }
 
-/// The process is killed, or the power goes, in each operation of the disk in turn that settling and releasing files takes.
+/// Kills the process or cuts the power at each disk operation of compaction and release in turn.
 #[test]
 fn any_step_of_settling_can_be_the_last() {
     let seed = seeds().start;
@@ -88,8 +88,8 @@ fn any_step_of_settling_can_be_the_last() {
             let mut world = World::new(seed, Found::default());
             let mut volume = world.recover();
             for _ in 0..12 {
-                world.append(&mut volume).expect("a disk that works");
-                world.append_in_vain(&mut volume).expect("a disk that works");
+                world.append(&mut volume).expect("append");
+                world.append_in_vain(&mut volume).expect("append and truncate");
             }
             world.trim(SHORT, 20);
             world.disk.crash_at(world.disk.ops() + step);
@@ -104,8 +104,8 @@ fn any_step_of_settling_can_be_the_last() {
             drop(volume);
             world.end(loss);
             let mut volume = world.recover();
-            world.append(&mut volume).expect("a disk that works");
-            world.settle(&mut volume, 1).expect("a disk that works");
+            world.append(&mut volume).expect("append");
+            world.settle(&mut volume, 1).expect("compact");
             drop(volume);
             world.end(loss);
             world.recover();
@@ -113,16 +113,16 @@ fn any_step_of_settling_can_be_the_last() {
     }
 }
 
-/// A volume that is turned over again and again does not grow.
+/// A volume that is trimmed and compacted continuously does not grow.
 #[test]
 fn the_volume_stays_small() {
     let mut world = World::new(7, Found::default());
     let mut volume = world.recover();
     for round in 0..3_000 {
-        world.append(&mut volume).expect("a disk that works");
+        world.append(&mut volume).expect("append");
         if round % 20 == 0 {
             world.trim(SHORT, 20);
-            world.settle(&mut volume, 1).expect("a disk that works");
+            world.settle(&mut volume, 1).expect("compact");
         }
     }
     let live: u64 =
@@ -132,37 +132,37 @@ fn the_volume_stays_small() {
     assert!(held < 3 * live + 8 * CONFIG.file_bytes, "{held} bytes hold {live}");
 }
 
-/// A replica that left its set may hold frames that are never applied. Once it has truncated its log, they hold no file.
+/// A replica removed from its set may hold frames that are never applied. Once truncated, they do not pin a file.
 #[test]
 fn what_was_truncated_keeps_no_file() {
     let mut world = World::new(7, Found::default());
     let mut volume = world.recover();
     let frame = next_frame(left(), &[], &mut world.rng);
-    volume.write_round(&[Entry::Frame(frame)]).expect("a disk that works");
+    volume.write_round(&[Entry::Frame(frame)]).expect("write round");
     let (file, _) = volume.reader().end();
     while volume.reader().end().0 == file {
-        world.append(&mut volume).expect("a disk that works");
+        world.append(&mut volume).expect("append");
     }
     world.trim(SHORT, 0);
-    world.settle(&mut volume, 1).expect("a disk that works");
+    world.settle(&mut volume, 1).expect("compact");
     assert_eq!(world.found.released, 0, "it may yet be committed");
-    volume.write_round(&[Entry::Truncation { shard: left(), from: Seq(1) }]).expect("a disk that works");
-    world.settle(&mut volume, 1).expect("a disk that works");
+    volume.write_round(&[Entry::Truncation { shard: left(), from: Seq(1) }]).expect("write truncation");
+    world.settle(&mut volume, 1).expect("compact");
     assert_eq!(world.found.released, 1);
     drop(volume);
     assert!(world.recover().ends().get(&left()).is_none_or(|end| *end == Seq::ZERO));
 }
 
-/// What was truncated is never applied. The replay points from before that wait for it in vain, and keep none back that came later.
+/// Earlier replay points wait for truncated frames that are never applied, but must not block later points.
 #[test]
 fn what_was_truncated_keeps_no_replay_point_back() {
     for files in [1, 300] {
         let mut world = World::new(7, Found::default());
         let mut volume = world.open(None).0;
         let frame = next_frame(left(), &[], &mut world.rng);
-        volume.write_round(&[Entry::Frame(frame)]).expect("a disk that works");
+        volume.write_round(&[Entry::Frame(frame)]).expect("write round");
         for _ in 0..files {
-            volume.release(&[], &[]).expect("a next file");
+            volume.release(&[], &[]).expect("roll to a new file");
         }
         let replay_points = volume.replay_points();
         replay_points.keep_in(&world.index, false).expect("an index");
@@ -171,30 +171,30 @@ fn what_was_truncated_keeps_no_replay_point_back() {
             world.open(kept.as_ref()).1.files_passed
         };
         assert_eq!(passed(&world), 0, "it may yet be committed");
-        volume.write_round(&[Entry::Truncation { shard: left(), from: Seq(1) }]).expect("a disk that works");
-        volume.release(&[], &[]).expect("a next file");
+        volume.write_round(&[Entry::Truncation { shard: left(), from: Seq(1) }]).expect("write truncation");
+        volume.release(&[], &[]).expect("roll to a new file");
         replay_points.keep_in(&world.index, false).expect("an index");
         assert_eq!(passed(&world), files + 1);
         assert_eq!(replay_points.waiting(), 0, "those before it are of no use any more");
     }
 }
 
-/// A start that begins behind a truncation knows of it all the same: what was truncated keeps no file, and is not back once the file is released that
-/// said so.
+/// A recovery that starts after a truncation still knows of it: the truncated frames pin no file, and do not reappear
+/// when the record's file is released.
 #[test]
 fn what_was_truncated_before_a_start_stays_so() {
     let mut world = World::new(7, Found::default());
     let mut volume = world.open(None).0;
     let frame = next_frame(left(), &[], &mut world.rng);
-    volume.write_round(&[Entry::Frame(frame)]).expect("a disk that works");
+    volume.write_round(&[Entry::Frame(frame)]).expect("write round");
     let (holding, _) = volume.reader().end();
-    volume.release(&[], &[]).expect("a next file");
+    volume.release(&[], &[]).expect("roll to a new file");
     let (telling, _) = volume.reader().end();
-    volume.write_round(&[Entry::Truncation { shard: left(), from: Seq(1) }]).expect("a disk that works");
+    volume.write_round(&[Entry::Truncation { shard: left(), from: Seq(1) }]).expect("write truncation");
     drop(volume);
 
     let (mut volume, _) = world.open(None);
-    volume.release(&[], &[]).expect("a next file");
+    volume.release(&[], &[]).expect("roll to a new file");
     volume.replay_points().keep_in(&world.index, false).expect("an index");
     drop(volume);
 
@@ -203,22 +203,22 @@ fn what_was_truncated_before_a_start_stays_so() {
     assert_eq!(recovered.files_passed, 2);
     let reader = volume.reader();
     let settling = |file, ends: &BTreeMap<ShardId, Seq>| {
-        let scanned = reader.scan(file).expect("a disk that works").expect("a file");
-        Settling::of(&scanned, ends, &world.index, &reader).expect("a sound volume")
+        let scanned = reader.scan(file).expect("scan file").expect("a file");
+        Settling::of(&scanned, ends, &world.index, &reader).expect("plan compaction")
     };
     assert!(settling(holding, &BTreeMap::new()).is_none(), "a writer that has ended knows of no log");
     assert!(settling(holding, &volume.ends()).is_some(), "it is held for ever");
     let last_round = settling(telling, &volume.ends()).expect("records alone").last_round();
-    let gone = volume.release(&[(telling, last_round)], &[]).expect("a next file");
+    let gone = volume.release(&[(telling, last_round)], &[]).expect("release file");
     assert_eq!(gone, [telling]);
-    volume.give_back(telling).expect("a disk that works");
+    volume.give_back(telling).expect("recycle file");
     drop(volume);
     let (_, recovered) = world.open(None);
     assert!(recovered.damage.is_empty() && recovered.shards[&left()].frames.is_empty(), "{recovered:?}");
 }
 
-/// A checkpoint may stand for a frame that was released and for the next one, whose file is still there. That one does not follow what was truncated
-/// before, and this is no damage.
+/// A checkpoint may cover a released frame and the next one, whose file still exists. That frame does not chain to the
+/// truncated frame before it, which is not damage.
 #[test]
 fn what_a_checkpoint_stands_for_may_still_be_there() {
     let mut world = World::new(7, Found::default());
@@ -229,17 +229,17 @@ fn what_a_checkpoint_stands_for_may_still_be_there() {
     let mut both = Dropped::new(&first.header, Timestamp(1));
     both.add(&second.header, Timestamp(1));
 
-    volume.write_round(&[Entry::Frame(in_vain)]).expect("a disk that works");
-    volume.release(&[], &[]).expect("a next file");
+    volume.write_round(&[Entry::Frame(in_vain)]).expect("write round");
+    volume.release(&[], &[]).expect("roll to a new file");
     let (telling, _) = volume.reader().end();
     let truncation = Entry::Truncation { shard: left(), from: Seq(1) };
-    volume.write_round(&[truncation, Entry::Frame(first)]).expect("a disk that works");
-    volume.release(&[], &[]).expect("a next file");
+    volume.write_round(&[truncation, Entry::Frame(first)]).expect("write truncation");
+    volume.release(&[], &[]).expect("roll to a new file");
     let last_round = volume.next_round() - 1;
     let settled = [Entry::Frame(second), Entry::Moved(both.frame())];
-    let places = volume.write_round(&settled).expect("a disk that works");
-    assert_eq!(volume.release(&[(telling, last_round)], &[]).expect("a next file"), [telling]);
-    volume.give_back(telling).expect("a disk that works");
+    let places = volume.write_round(&settled).expect("write round");
+    assert_eq!(volume.release(&[(telling, last_round)], &[]).expect("release file"), [telling]);
+    volume.give_back(telling).expect("recycle file");
     drop(volume);
 
     let (_, recovered) = world.open(None);
@@ -249,7 +249,7 @@ fn what_a_checkpoint_stands_for_may_still_be_there() {
     assert_eq!(found.frames, [(Seq(1), places[1].expect("a place"))], "the checkpoint alone");
 }
 
-/// A shard whose replica here has left its set.
+/// Returns a shard whose local replica was removed from its set.
 fn left() -> ShardId {
     ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(SHARDS) }
 }
@@ -271,18 +271,18 @@ impl World {
     fn new(seed: u64, found: Found) -> Self {
         let disk = SimDisk::new(seed);
         let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
-        DiskIdentity::format_as(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("a formatted folder");
+        DiskIdentity::format_as(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
         let kv = Arc::new(MemoryKeyValue::new());
-        let index = Index::open(kv.clone()).expect("a new index");
+        let index = Index::open(kv.clone()).expect("create index");
         let (rng, replay_points) = (StdRng::seed_from_u64(seed), ReplayPoints::default());
         let (logs, truncated) = Default::default();
         Self { seed, rng, disk, kv, index, replay_points, logs, truncated, found }
     }
 
-    /// A volume by itself, without what a shard does at its start.
+    /// Opens the volume without the replay that a shard does at startup.
     fn open(&self, replay_point: Option<&ReplayPoint>) -> (Volume, Recovered) {
         let disk = Arc::new(self.disk.clone());
-        Volume::open_at(disk, CONFIG, replay_point, &|_| Seq::ZERO).expect("a sound volume")
+        Volume::open_at(disk, CONFIG, replay_point, &|_| Seq::ZERO).expect("open volume")
     }
 
     fn live(&mut self) {
@@ -300,7 +300,7 @@ impl World {
                 self.trim(SHORT, keep);
             }
             if self.rng.random_bool(0.2) {
-                self.replay_points.keep_in(&self.index, false).expect("a replay point");
+                self.replay_points.keep_in(&self.index, false).expect("save replay point");
                 self.index.flush().expect("a flush");
             }
             if self.rng.random_bool(0.3) && self.settle(&mut volume, 0).is_err() {
@@ -313,7 +313,7 @@ impl World {
         self.append_to(volume, shards())
     }
 
-    /// Frames that were never committed, and are truncated when others have been written meanwhile.
+    /// Writes uncommitted frames, then frames of other shards, and then truncates the uncommitted ones.
     fn append_in_vain(&mut self, volume: &mut Volume) -> Result<(), WriteError> {
         let of: Vec<ShardId> = shards().collect();
         let at = self.rng.random_range(0..of.len());
@@ -375,10 +375,10 @@ impl World {
     }
 
     fn waiting(&mut self, frame: &Frame, place: Place) {
-        self.index.apply(frame.header.shard_id(), &[effects(frame, place)]).expect("the next frame");
+        self.index.apply(frame.header.shard_id(), &[effects(frame, place)]).expect("apply frame");
     }
 
-    /// Keeps the newest events of a stream's lanes.
+    /// Trims a stream's lanes down to their newest events.
     fn trim(&mut self, stream: StreamId, keep: u64) {
         for shard in shards() {
             let lane = lane(shard, stream);
@@ -388,7 +388,7 @@ impl World {
         }
     }
 
-    /// Settles the files in which the most is dead, and releases them.
+    /// Compacts and releases the files with the most dead bytes.
     fn settle(&mut self, volume: &mut Volume, least: u64) -> Result<(), WriteError> {
         let reader = volume.reader();
         let (last, _) = reader.end();
@@ -399,10 +399,10 @@ impl World {
         for (file, _) in dead.into_iter().take(if least > 0 { 100 } else { 2 }) {
             let Some(scanned) = reader.scan(file).ok().flatten() else { continue };
             let settling =
-                Settling::of(&scanned, &volume.ends(), &self.index, &reader).expect("a sound volume");
+                Settling::of(&scanned, &volume.ends(), &self.index, &reader).expect("plan compaction");
             let Some(mut settling) = settling else { continue };
             let last_round = settling.last_round();
-            while let Some(step) = settling.next(&reader, 8 << 10).expect("a sound volume") {
+            while let Some(step) = settling.next(&reader, 8 << 10).expect("read compaction step") {
                 let places = volume.write_round(&step.entries)?;
                 let shard = step.shard;
                 self.index.settle(shard, &step.settled(&places), Timestamp(1)).expect("an index");
@@ -413,14 +413,14 @@ impl World {
         if empty.is_empty() {
             return Ok(());
         }
-        self.replay_points.keep_in(&self.index, false).expect("a replay point");
+        self.replay_points.keep_in(&self.index, false).expect("save replay point");
         self.index.flush().expect("a flush");
         let applied: Vec<_> =
             self.index.shards().expect("marks").into_iter().map(|(id, mark)| (id, mark.seq)).collect();
         let gone = volume.release(&empty, &applied)?;
         self.found.released += gone.len() as u64;
         if self.rng.random_bool(0.7) {
-            self.replay_points.keep_in(&self.index, false).expect("a replay point");
+            self.replay_points.keep_in(&self.index, false).expect("save replay point");
             self.index.flush().expect("a flush");
         }
         for file in gone {
@@ -432,14 +432,14 @@ impl World {
         Ok(())
     }
 
-    /// The process is killed; or the power goes, and this much is left of what was not synced.
+    /// Cuts the power with the given data loss, or only kills the process if `loss` is `None`.
     fn end(&mut self, loss: Option<PowerLoss>) {
         match loss {
             Some(loss) => self.disk.lose_power(loss),
             None => self.disk.kill(),
         }
         self.kv.crash();
-        self.index = Index::open(self.kv.clone()).expect("an index after a crash");
+        self.index = Index::open(self.kv.clone()).expect("reopen index after crash");
     }
 
     fn recover(&mut self) -> Volume {
@@ -447,7 +447,7 @@ impl World {
         let is_lost = self.rng.random_bool(0.2);
         if is_lost {
             self.kv = Arc::new(MemoryKeyValue::new());
-            self.index = Index::open(self.kv.clone()).expect("a new index");
+            self.index = Index::open(self.kv.clone()).expect("create index");
             self.found.without_index += 1;
         }
         let applied = |shard| self.index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
@@ -468,7 +468,7 @@ impl World {
         for shard in shards() {
             let log = self.logs.entry(shard).or_default();
             let mark = self.index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
-            // Rounds that were under way when the power was cut may be there all the same; here they are as good as lost before.
+            // A round in flight at the power cut may have survived, although the model treats it as lost.
             assert!(mark.0 >= log.len() as u64, "seed {seed}: {shard} has {mark} of {}", log.len());
             let mut next = Seq(1);
             for (first, place) in self.index.places(shard, Seq(1), usize::MAX).expect("places") {
@@ -527,13 +527,13 @@ impl World {
         volume
     }
 
-    /// As a shard does at its start.
+    /// Replays the recovered frames into the index, as a shard does at startup.
     fn replay(&self, recovered: &Recovered, volume: &Volume) {
         let reader = volume.reader();
         for (&shard, found) in &recovered.shards {
             for &(seq, place) in &found.moved {
                 let known = self.index.place(shard, seq).expect("a place");
-                let frame = reader.read_expecting(place, shard, seq).expect("a frame that was stored again");
+                let frame = reader.read_expecting(place, shard, seq).expect("read rewritten frame");
                 let Some(known) = known.filter(|known| *known != place) else { continue };
                 if frame.header.kind == FrameKind::Checkpoint {
                     let dropped = vec![(Dropped::of(&frame).expect("a checkpoint"), place)];
@@ -544,11 +544,11 @@ impl World {
                 }
             }
             for &(seq, place) in &found.frames {
-                let frame = reader.read_expecting(place, shard, seq).expect("a frame that was recovered");
+                let frame = reader.read_expecting(place, shard, seq).expect("read recovered frame");
                 if frame.header.kind == FrameKind::Checkpoint {
                     self.index
                         .skip(shard, &Dropped::of(&frame).expect("a checkpoint"), place)
-                        .expect("the next run");
+                        .expect("skip dropped range");
                 } else {
                     let run = [effects(&frame, place)];
                     self.index
@@ -567,7 +567,7 @@ impl World {
     }
 }
 
-/// The rows that frames of a log keep: of each key the last, unless it was forgotten since.
+/// Computes a log's state rows: the last value of each key, unless it was purged.
 fn kept_by(log: &[Frame]) -> Vec<KeptRow> {
     let mut last: BTreeMap<Bytes, (Seq, Bytes)> = BTreeMap::new();
     for frame in log.iter().filter(|frame| frame.header.kind == FrameKind::CursorCommit) {
@@ -581,7 +581,7 @@ fn kept_by(log: &[Frame]) -> Vec<KeptRow> {
     last.into_iter().map(|(key, (_, value))| KeptRow { key, value }).collect()
 }
 
-/// One that keeps rows.
+/// Builds a frame with random state rows.
 fn commit(fields: FrameHeader, chain: Chain, rng: &mut StdRng) -> Frame {
     let fields = FrameHeader {
         kind: FrameKind::CursorCommit,
@@ -603,7 +603,7 @@ fn commit(fields: FrameHeader, chain: Chain, rng: &mut StdRng) -> Frame {
     Frame::build(fields, chain, KeptRow::payload(&rows))
 }
 
-/// The kept lane grows seldom.
+/// Builds a random next frame; few of them go to the retained lane.
 fn next_frame(shard: ShardId, log: &[Frame], rng: &mut StdRng) -> Frame {
     let last = log.last().map(|last| last.header);
     let stream = if rng.random_bool(0.1) { KEPT } else { SHORT };
@@ -639,7 +639,7 @@ fn effects(frame: &Frame, place: Place) -> FrameEffects {
     FrameEffects { transaction: None, header, place, producer, max_timestamp: Timestamp(header.seq.0), kept }
 }
 
-/// One publishes all the time, under a new epoch now and then; the others a few batches each.
+/// Assigns a producer: one publishes throughout with occasional new epochs, and the others publish a few batches each.
 fn producer_of(header: &FrameHeader) -> ProducerBatch {
     let seq = header.seq.0;
     let (id, epoch) = if seq.is_multiple_of(3) { (0, seq / 50) } else { (1 + seq / 40, 0) };
@@ -652,7 +652,7 @@ fn producer_of(header: &FrameHeader) -> ProducerBatch {
     }
 }
 
-/// What an index of all that was ever written to a lane has of its producers.
+/// Computes the producer state that results from every frame written to a lane.
 fn remembered(written: &[&Frame]) -> Vec<(ProducerId, ProducerState)> {
     let mut producers: BTreeMap<ProducerId, ProducerState> = BTreeMap::new();
     for Frame { header, .. } in written {

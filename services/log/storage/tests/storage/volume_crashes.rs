@@ -1,8 +1,8 @@
-//! The real volume over the simulated disk, from seeds: power loss, kills, EIO, a full disk, at any operation.
+//! Seeded tests of the volume on the simulated disk, with power loss, kills, EIO or a full disk at any operation.
 //!
-//! Faults 1, 7, 8 (roll), 9, 31 (the volume's side), 35 (replay) and 37. The law, after every recovery: what stands is
-//! what was acknowledged, or that and the whole round that was under way; every frame with the same bytes, in order, at
-//! the place that was given out; nothing that was truncated.
+//! Covers faults 1, 7, 8 (roll), 9, 31 (volume side), 35 (replay) and 37. Every recovery must yield the acknowledged
+//! rounds, plus at most the whole round in flight. Each frame keeps its bytes, order and location, and no truncated
+//! frame reappears.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
-/// What has happened over all seeds: a run in which something never happened proves nothing about it.
+/// Counts the situations exercised over all seeds, to check that the test covers them.
 #[derive(Debug, Default)]
 struct Seen {
     opened: u64,
@@ -35,13 +35,13 @@ struct World {
     seed: u64,
     rng: Rng,
     disk: Arc<SimDisk>,
-    /// The disk as the volume sees it.
+    /// The disk given to the volume, which may have an injected bug.
     view: Arc<dyn Disk>,
     config: VolumeConfig,
     acknowledged: Model,
-    /// What stands if the round under way at the crash did reach the disk.
+    /// The expected state if the round in flight at the crash reached the disk.
     with_in_flight: Option<Model>,
-    /// Up to where each shard is applied: never truncated.
+    /// Each shard's applied seq; frames up to it are never truncated.
     applied: Vec<u64>,
     epoch: u32,
 }
@@ -75,7 +75,7 @@ impl World {
         }
     }
 
-    /// Opens and checks. `None`: a crash, or a sync that failed, came first.
+    /// Opens the volume and checks it against the model. `None` if a crash or I/O error interrupts the open.
     fn open(&mut self, seen: &mut Seen) -> Option<Volume> {
         let from_start = self.rng.random_bool(0.5);
         let marks = self.applied.clone();
@@ -93,11 +93,11 @@ impl World {
             match also.map(|model| (model.differs(&recovered, &reader, &applied), model)) {
                 Some((None, model)) => {
                     seen.survived_unacknowledged += 1;
-                    // From now on it is as good as acknowledged: it was reported.
+                    // Recovery reported the round, so it now counts as acknowledged.
                     self.acknowledged = model;
                 }
                 other => panic!(
-                    "seed {}: not what was acknowledged ({why}), nor that and what was under way ({:?})",
+                    "seed {}: recovered state matches neither the acknowledged rounds ({why}) nor those plus the in-flight round ({:?})",
                     self.seed,
                     other.map(|(why, _)| why)
                 ),
@@ -140,7 +140,7 @@ impl World {
         entries
     }
 
-    /// Writes rounds until something fails, or for a while.
+    /// Writes a random number of rounds, stopping at a fatal error.
     fn write(&mut self, volume: &mut Volume, seen: &mut Seen) {
         for _ in 0..self.rng.random_range(0..12) {
             match self.rng.random_range(0..8) {
@@ -170,7 +170,7 @@ impl World {
                     let mut model = self.acknowledged.clone();
                     model.apply(&entries, None);
                     self.with_in_flight = Some(model);
-                    // Fault 9: no retry. The disk works again, this volume does not.
+                    // Fault 9: the volume stays failed even though the disk works again.
                     let again = volume.write_round(&entries);
                     assert!(matches!(again, Err(WriteError::Fatal(_))), "seed {}: {again:?}", self.seed);
                     assert!(volume.write_idle_round().is_err() && volume.prepare().is_err());
@@ -215,7 +215,7 @@ impl World {
             self.life(seen);
         }
         assert!(self.open(seen).is_some(), "seed {seed}: a disk without trouble opens");
-        // Fault 37: what was just reported cannot depend on the page cache.
+        // Fault 37: the recovered state must not depend on the page cache.
         self.disk.lose_power(PowerLoss::Nothing);
         assert!(self.open(seen).is_some(), "seed {seed}");
         let names = self.disk.list().unwrap();
@@ -248,16 +248,16 @@ fn what_was_acknowledged_stands_and_nothing_else() {
     }
 }
 
-/// What a disk, or a volume that forgets to ask it, may get wrong.
+/// A durability bug injected between the volume and the disk.
 #[derive(Clone, Copy, Debug)]
 enum Lie {
     /// fdatasync does nothing.
     NoSync,
-    /// A write that fails is told as one that does not.
+    /// A failed write is reported as successful.
     NoWriteErrors,
-    /// The folder's fsync does nothing.
+    /// The directory fsync does nothing.
     NoSyncDir,
-    /// What should come from the disk comes from the page cache.
+    /// Uncached reads are served from the page cache.
     CachedReads,
 }
 
@@ -338,7 +338,7 @@ impl DiskFile for LiarFile {
     }
 }
 
-/// The test of the test: leave out any one of the things that make a round durable, and it is found out.
+/// Checks the test itself: the model must detect the omission of any step that makes a round durable.
 #[test]
 fn the_model_notices_what_is_left_out() {
     for (lie, tries) in
@@ -353,7 +353,7 @@ fn the_model_notices_what_is_left_out() {
     }
 }
 
-/// Fault 8: a crash at each operation of the making of a volume and of rolls, over every kind of power loss.
+/// Fault 8: crashes at each operation of creating a volume and rolling files, with every kind of power loss.
 #[test]
 fn a_crash_at_each_step_of_a_roll() {
     let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, stock: 1, reserve_bytes: 0 };
@@ -384,7 +384,7 @@ fn a_crash_at_each_step_of_a_roll() {
                 3 => disk.kill(),
                 n => disk.lose_power(losses[n]),
             }
-            // Twice, and on over the next roll: file numbers, generations and rounds go on as they should.
+            // Restart twice and write past the next roll, to check that file numbers, generations and rounds continue.
             for life in 0..2 {
                 let (mut volume, recovered) = Volume::open(disk.clone(), config, &applied)
                     .unwrap_or_else(|error| panic!("seed {seed}, step {step}: {error}"));
@@ -410,8 +410,7 @@ fn a_crash_at_each_step_of_a_roll() {
     }
 }
 
-/// Fault 35: truncated after an election, stored again by a later epoch, a crash at each operation: the dropped frame never
-/// comes back.
+/// Fault 35: frames are truncated after an election and replaced in a later epoch, with a crash at each operation.
 #[test]
 fn a_truncated_frame_never_comes_back() {
     let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, stock: 1, reserve_bytes: 0 };
@@ -435,7 +434,7 @@ fn a_truncated_frame_never_comes_back() {
                 }
                 rounds.push(round);
                 epoch += 1;
-                // The truncation in a round of its own, or before the frames that replace what it drops.
+                // Write the truncation either in its own round or together with the replacement frame.
                 let last = after.shards[&shard(0)].len() as u64;
                 let truncation = Entry::Truncation { shard: shard(0), from: Seq(last - 1) };
                 after.apply(std::slice::from_ref(&truncation), None);

@@ -1,7 +1,7 @@
-//! Damage to what was synced once: faults 4 and 6 (detection), and bytes that try to pass for what they are not.
+//! Tests the detection of damage to synced data (faults 4 and 6), and of forged or stale bytes.
 //!
-//! The law: after any damage, each frame that was acknowledged is there with its bytes, or reported as missing, or its
-//! shard as unsure from there or before. Never is the log simply shorter, and never is something else served.
+//! After any damage, each acknowledged frame is intact, reported as missing, or within its shard's unsure range. The
+//! log is never silently shortened, and wrong data is never served.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 4096, stock: 1, reserve_bytes: 0 };
 
 fn open(disk: &Arc<SimDisk>) -> (Volume, Recovered) {
-    Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).expect("a damaged volume opens")
+    Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).expect("open damaged volume")
 }
 
 fn files(disk: &SimDisk) -> Vec<String> {
@@ -49,7 +49,7 @@ fn rounds(disk: &SimDisk, name: &str) -> Vec<RoundHeader> {
     found
 }
 
-/// A volume of several files with truncations and promises, an empty round at its end.
+/// Builds a volume of several files, with truncations and promises, that ends in an empty round.
 fn build(seed: u64, rng: &mut Rng) -> (Arc<SimDisk>, Model) {
     let disk = formatted(seed);
     let (mut volume, _) = open(&disk);
@@ -75,7 +75,7 @@ fn build(seed: u64, rng: &mut Rng) -> (Arc<SimDisk>, Model) {
             round.push(entry);
         }
         let places = volume.write_round(&round).unwrap();
-        // The model knows the frames by now; give those that stand their places.
+        // Record the locations of the frames that are still in the model.
         for (entry, place) in round.iter().zip(places) {
             if let Entry::Frame(frame) = entry
                 && let Some(log) = model.shards.get_mut(&frame.header.shard_id())
@@ -89,7 +89,7 @@ fn build(seed: u64, rng: &mut Rng) -> (Arc<SimDisk>, Model) {
     (disk, model)
 }
 
-/// The law, for one recovery.
+/// Checks that every acknowledged frame and promise is either intact or reported as damaged.
 fn check(model: &Model, recovered: &Recovered, reader: &VolumeReader) -> Result<(), String> {
     for (id, promise) in &model.promises {
         if recovered.promises.get(id) != Some(promise) && !recovered.hidden {
@@ -123,14 +123,14 @@ fn check(model: &Model, recovered: &Recovered, reader: &VolumeReader) -> Result<
     Ok(())
 }
 
-/// What whoever looks at the volume is told, before a start.
+/// Inspects the volume read-only, and checks that this changes nothing.
 fn look(disk: &SimDisk) -> StoredVolume {
     let folder = tempfile::tempdir().unwrap();
     lay_out(disk, folder.path());
     let before = as_it_is(folder.path());
     let looked = Arc::new(ReadOnlyDisk::open(folder.path()).unwrap());
     let looked =
-        StoredVolume::read(&looked, &StoredIndex::default(), &|_| {}).expect("a damaged volume is read");
+        StoredVolume::read(&looked, &StoredIndex::default(), &|_| {}).expect("inspect damaged volume");
     assert!(before == as_it_is(folder.path()), "a look changes nothing");
     looked
 }
@@ -147,7 +147,7 @@ fn damage_in_the_middle_is_reported_and_truncates_nothing() {
         let (name, is_last) = (&names[which], which + 1 == names.len());
         let in_file = rounds(&disk, name);
         let end = in_file.last().map_or(BLOCK as u64, |last| {
-            // The last empty round has nothing after it to prove that it was ever there.
+            // Exclude the final empty round, since no later round proves that it was written.
             if is_last { last.at } else { last.at + last.padded_len() }
         });
         let number = which as u64 + 1;
@@ -182,7 +182,7 @@ fn damage_in_the_middle_is_reported_and_truncates_nothing() {
             _ => continue,
         }
         disk.lose_power(PowerLoss::Nothing);
-        // Files of a real disk take longer than those of this one.
+        // Inspection uses real files and is slow, so run it for only some seeds.
         let looked = seed.is_multiple_of(30).then(|| look(&disk));
         let (mut volume, recovered) = open(&disk);
         if let Some(looked) = looked {
@@ -195,7 +195,7 @@ fn damage_in_the_middle_is_reported_and_truncates_nothing() {
         unsure += recovered.shards.values().filter(|shard| shard.unsure_from.is_some()).count();
         harmless += u64::from(recovered.damage.is_empty());
         if let Some((id, seq)) = damaged_frame {
-            // Where the round's header is whole, exactly the damaged frame is lost.
+            // With the round header intact, only the damaged frame is lost.
             in_payload += 1;
             assert!(!recovered.hidden, "seed {seed}");
             assert!(
@@ -218,7 +218,7 @@ fn damage_in_the_middle_is_reported_and_truncates_nothing() {
             }
         }
 
-        // The volume goes on, over a roll too, and says the same of the damage when it is opened again.
+        // The volume stays writable across a roll, and reports the same damage when reopened.
         let mut written: Vec<(ShardId, Frame)> = Vec::new();
         for _ in 0..8 {
             let id = shard(rng.random_range(0..3));
@@ -291,7 +291,7 @@ fn frames_of_an_extent_are_those_that_are_read_alone() {
     let (mut volume, _) = open(&disk);
     let mut places = Vec::new();
     let mut chain = Chain::GENESIS;
-    // Over several files, of all sizes.
+    // Write frames of many sizes across several files.
     for seq in 1..200 {
         let payload = vec![seq as u8; (seq as usize * 97) % 9000];
         let frame = frame(shard(0), Seq(seq), LogEpoch(1), chain, payload);
@@ -305,10 +305,10 @@ fn frames_of_an_extent_are_those_that_are_read_alone() {
         for place in extent {
             assert_eq!(read.read(*place).unwrap(), reader.read(*place).unwrap());
         }
-        // What lies elsewhere is read all the same.
+        // Frames outside the extent can still be read.
         assert_eq!(read.read(places[0]).unwrap(), reader.read(places[0]).unwrap());
     }
-    // One that is damaged says so; those beside it are read.
+    // Only the damaged frame fails; its neighbours are still readable.
     disk.flip(&file_name(places[100].file), places[100].at + 3, 1);
     let file: Vec<Place> = places.iter().copied().filter(|place| place.file == places[100].file).collect();
     let read = reader.extent(file[0], *file.last().unwrap());
@@ -317,7 +317,7 @@ fn frames_of_an_extent_are_those_that_are_read_alone() {
     }
 }
 
-/// What is applied was here: where a log begins above its first frame, and something is hidden, that is what is missing.
+/// If entries are hidden and a log starts above seq 1, the earlier frames are reported as missing.
 #[test]
 fn the_hidden_beginning_of_an_applied_log_is_missing() {
     let disk = formatted(1);
@@ -325,11 +325,11 @@ fn the_hidden_beginning_of_an_applied_log_is_missing() {
     let first = frame(shard(0), Seq(1), LogEpoch(1), Chain::GENESIS, vec![1; 10]);
     let second = frame(shard(0), Seq(2), LogEpoch(1), first.header.chain, vec![2; 10]);
     let place = volume.write_round(&[Entry::Frame(first)]).unwrap()[0].unwrap();
-    // Whoever wrote the doubt answers for the damage before it, but not for the damage that is yet to come.
+    // A doubt covers the damage that its writer saw, but not damage that occurs later.
     volume.write_round(&[Entry::Doubt { shard: shard(0), from: Some(Seq(1)) }]).unwrap();
     volume.write_round(&[Entry::Frame(second), Entry::Doubt { shard: shard(0), from: None }]).unwrap();
     drop(volume);
-    // Its header, so that nobody can tell what it was.
+    // Damage the frame's header, so that it cannot be identified.
     disk.flip(&file_name(1), place.at, 1);
     for applied in 0..=2 {
         let (_, recovered) = Volume::open(disk.clone(), CONFIG, &|_| Seq(applied)).unwrap();
@@ -338,7 +338,7 @@ fn the_hidden_beginning_of_an_applied_log_is_missing() {
     }
 }
 
-/// Frames that follow a promise may be of earlier epochs, so that they do not tell of it.
+/// Frames after a promise may be from earlier epochs, so they do not reveal it.
 #[test]
 fn a_promise_that_may_be_hidden_is_told() {
     let disk = formatted(1);
@@ -360,7 +360,7 @@ fn a_promise_that_may_be_hidden_is_told() {
     assert!(!is_hidden());
 }
 
-/// As a replica in doubt that has to give up more than it lost: what it is then given again is not missing.
+/// A replica in doubt may truncate more than it lost. The frames that it then receives again are not missing.
 #[test]
 fn what_was_stored_again_below_a_doubt_is_not_missing() {
     let disk = formatted(1);
@@ -404,13 +404,13 @@ fn an_applied_mark_is_kept_and_damage_hides_no_more_than_it() {
         (found.end, found.applied, found.unsure_from)
     };
     assert_eq!(marks(), (Seq(3), Seq(2), None));
-    // The first round is of the start.
+    // Round index 0 is the empty round written at startup.
     let third = rounds(&disk, &file_name(1))[3].at;
     disk.flip(&file_name(1), third + 64, 1);
     assert_eq!(marks(), (Seq(2), Seq(1), Some(Seq(1))));
 }
 
-/// A doubt answers for the damage that its writer saw. What is damaged later shows by what the log was truncated to.
+/// A doubt covers only the damage that its writer saw. Later damage is revealed by the truncation point.
 #[test]
 fn damage_before_a_doubt_that_came_after_it_is_missing() {
     let disk = formatted(1);
@@ -428,13 +428,14 @@ fn damage_before_a_doubt_that_came_after_it_is_missing() {
     assert_eq!(recovered.shards[&shard(0)].missing, [Seq(1)..=Seq(1)]);
 }
 
-/// The last round in a file as a payload that looks like rounds at the very positions where it will lie.
+/// Writes a payload that looks like a round sealed with `secret`, and destroys the real round's header. Returns the
+/// last recovered seq.
 fn forged(secret: &Secret) -> Option<Seq> {
     let disk = formatted(1);
     let (mut volume, _) = open(&disk);
     let first = frame(shard(0), Seq(1), LogEpoch(1), Chain::GENESIS, vec![1; 10]);
     volume.write_round(&[Entry::Frame(first.clone())]).unwrap();
-    // The next round starts at block 3; its payload 152 bytes on. From block 4 on the payload is a round of its own.
+    // The next round starts at block 3, and its payload 152 bytes later. The forged round starts at block 4.
     let (at, number) = (4 * BLOCK as u64, volume.next_round() + 1);
     let mut inner = RoundBuilder::new(BLOCK);
     let fake =
@@ -460,7 +461,7 @@ fn a_payload_never_passes_for_a_round() {
     let other =
         DiskIdentity::format_as(&other, cluster, NodeId(1), uuid, *b"guessed by some1").unwrap().secret;
     assert_eq!(forged(&other), Some(Seq(1)));
-    // With the volume's own secret it would: so it is the secret that keeps it out.
+    // The forgery succeeds with the volume's own secret, which shows that the secret is the protection.
     assert_eq!(forged(&secret()), Some(Seq(2)));
 }
 
@@ -470,7 +471,7 @@ fn rounds_of_another_generation_are_free_space() {
     let (mut volume, _) = open(&disk);
     let first = frame(shard(0), Seq(1), LogEpoch(1), Chain::GENESIS, vec![1; 10]);
     volume.write_round(&[Entry::Frame(first.clone())]).unwrap();
-    // What the file's next rounds would look like, had they been written in an earlier use of it.
+    // Build the file's next round as an earlier generation would have written it.
     let mut stale = RoundBuilder::new(BLOCK);
     stale.push(&Entry::Frame(frame(shard(0), Seq(2), LogEpoch(1), first.header.chain, vec![2; 10])));
     let (number, at) = (volume.next_round(), 3 * BLOCK as u64);
@@ -495,7 +496,7 @@ fn a_newer_version_is_refused_and_nothing_written() {
         header[60..].copy_from_slice(&crc.to_le_bytes());
         header
     };
-    // A newer round; and a round of this version with a record that is not known.
+    // Test a round of a newer version, and a current round with an unknown record kind.
     let mut round = RoundBuilder::new(BLOCK);
     let mut newer_round = [0; 64];
     newer_round.copy_from_slice(&round.seal(&secret(), 1, volume.next_round(), at)[..64]);

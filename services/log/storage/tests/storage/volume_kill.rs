@@ -1,5 +1,5 @@
-//! kill -9 on real files: a child process writes rounds and tells what was acknowledged; it is killed at a random
-//! moment; all that it told stands, with its bytes, and nothing that it never wrote.
+//! Kills a child process with SIGKILL while it writes rounds to real files. Every acknowledged frame must survive
+//! unchanged, and nothing else may appear that the child did not write.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -27,14 +27,14 @@ fn open(dir: &Path) -> (Volume, Recovered) {
     Volume::open(disk, CONFIG, &|_| Seq::ZERO).unwrap()
 }
 
-/// A frame's payload follows from its shard, seq and epoch, so that the parent can tell the bytes.
+/// Derives a payload from shard, seq and epoch, so that the parent can verify it.
 fn payload(shard: ShardId, seq: Seq, epoch: LogEpoch) -> Vec<u8> {
     let mut rng = Rng::seed_from_u64(u64::from(shard.no.0) << 48 ^ u64::from(epoch.0) << 32 ^ seq.0);
     let len = rng.random_range(0..6000);
     (0..len).map(|_| rng.random()).collect()
 }
 
-/// The child: goes on where the volume stands, until it is killed.
+/// Appends to the recovered volume until the process is killed.
 fn child(dir: &Path) {
     let disk = RealDisk::open(dir).unwrap();
     let epoch = LogEpoch(DiskIdentity::next_boot(&disk).unwrap().0 as u32);
@@ -42,7 +42,7 @@ fn child(dir: &Path) {
     let (volume, recovered) = open(dir);
     let on_fatal = Box::new(|error| panic!("{error}"));
     let (handle, _thread) = VolumeWriter::spawn(volume, WriterConfig::default(), on_fatal).unwrap();
-    // Of each shard its last seq, and the chains up to it as far back as this process knows them.
+    // Each shard's last seq, and the chain hashes that this process knows.
     let mut logs: Vec<(ShardId, Seq, Vec<Chain>)> = (0..SHARDS)
         .map(|no| {
             let last = recovered.shards.get(&shard(no)).and_then(|found| found.last);
@@ -72,7 +72,7 @@ fn child(dir: &Path) {
             let line = format!("{} {} {} {}", id.no, first, last, u8::from(truncates));
             println!("TRY {line}");
             let done = Box::new(move |_| {
-                // One write, so that a line is whole or not there.
+                // Use a single write, so that the line is atomic.
                 let _ = std::io::stdout().lock().write_all(format!("ACK {line}\n").as_bytes());
             });
             handle.submit(Submission { shard: id, entries, done });
@@ -83,12 +83,12 @@ fn child(dir: &Path) {
     }
 }
 
-/// What the parent knows of a shard.
+/// The parent's model of one shard.
 #[derive(Default)]
 struct Log {
-    /// By seq, the epoch that was acknowledged or recovered last.
+    /// The epoch of each seq, as last acknowledged or recovered.
     sure: BTreeMap<u64, u32>,
-    /// Submissions of this life that were tried: first, last, with a truncation, acknowledged.
+    /// The current child's submissions: (first seq, last seq, truncates, acknowledged).
     tried: Vec<(u64, u64, bool, bool)>,
 }
 
@@ -117,8 +117,8 @@ fn kill_minus_nine() {
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap());
-        // Every other life lasts until something was acknowledged, however slow the disk is; of the rest, now and then
-        // one ends in the middle of recovery.
+        // Every other child lives until its first acknowledgement, however slow the disk. Some of the rest die during
+        // recovery.
         let after_ack = kill % 2 == 0;
         let after_ready = after_ack || rng.random_bool(0.8);
         let mut told = Vec::new();
@@ -157,7 +157,7 @@ fn kill_minus_nine() {
                         .tried
                         .iter_mut()
                         .find(|tried| (tried.0, tried.1, tried.3) == (first, last, false));
-                    of.expect("what is acknowledged was tried").3 = true;
+                    of.expect("an acknowledged submission must have been attempted").3 = true;
                     acknowledged += 1;
                 }
                 _ => {}
@@ -169,10 +169,10 @@ fn kill_minus_nine() {
     assert!(acknowledged >= kills / 2 && lost_unacknowledged > 0, "{acknowledged}, {lost_unacknowledged}");
 }
 
-/// Opens what the killed child left and compares. How many submissions are not there (and were not acknowledged).
+/// Checks the volume left by the killed child. Returns the number of unacknowledged submissions that were lost.
 fn verify(dir: &Path, logs: &mut BTreeMap<u16, Log>, seed: u64, kill: u64) -> u64 {
     let disk = RealDisk::open(dir).unwrap();
-    let epoch = DiskIdentity::next_boot(&disk).unwrap(); // a boot of its own, so that no epoch is used twice
+    let epoch = DiskIdentity::next_boot(&disk).unwrap(); // a separate boot, so that no epoch is reused
     drop(disk);
     let epoch = Boot(epoch.0 - 1).0 as u32;
     let (volume, recovered) = open(dir);
@@ -190,14 +190,14 @@ fn verify(dir: &Path, logs: &mut BTreeMap<u16, Log>, seed: u64, kill: u64) -> u6
             .iter()
             .map(|(seq, place)| {
                 let frame: Frame =
-                    reader.read_expecting(*place, id, *seq).expect("what is listed can be read");
+                    reader.read_expecting(*place, id, *seq).expect("read recovered frame");
                 let of = frame.header.log_epoch;
                 assert_eq!(frame.payload, payload(id, *seq, of), "{context}: {id}:{seq} of epoch {of}");
                 (seq.0, of.0)
             })
             .collect();
-        // What stands is what stood, then a prefix of what was tried: as many submissions as fit, at least those
-        // acknowledged. A submission may be cut in two only between its rounds, so any of its frames may be last.
+        // The log must equal the previous state plus a prefix of the attempts that includes all acknowledged ones. A
+        // submission can span rounds, so any of its frames may be the last.
         let mut wanted = log.sure.clone();
         let mut fits = Vec::from([(wanted.clone(), 0)]);
         let sure = log.tried.iter().rposition(|tried| tried.3).map_or(0, |last| last + 1);
@@ -212,7 +212,7 @@ fn verify(dir: &Path, logs: &mut BTreeMap<u16, Log>, seed: u64, kill: u64) -> u6
             }
         }
         let fit = fits.iter().rev().find(|(wanted, _)| *wanted == stands);
-        let (_, whole) = fit.unwrap_or_else(|| panic!("{context}: {id} is no state that was ever asked for"));
+        let (_, whole) = fit.unwrap_or_else(|| panic!("{context}: {id} matches no prefix of the submissions"));
         assert!(*whole >= sure, "{context}: {id}: {sure} submissions were acknowledged, {whole} are there");
         lost += (log.tried.len() - whole) as u64;
         log.sure = stands;

@@ -1,4 +1,4 @@
-//! A volume of more files than the process may open.
+//! Tests a volume with more files than the process's descriptor limit.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,7 +14,7 @@ use uuid::Uuid;
 const CHILD: &str = "MERIDIAN_TEST_ISOLATED";
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 16 * 1024, stock: 1, reserve_bytes: 0 };
-/// More than the harness and one volume need, and far fewer than there are files.
+/// Enough descriptors for the harness and one volume, but far fewer than the number of files.
 const ALLOWED: u64 = 64;
 const FILES: u64 = 3 * ALLOWED;
 
@@ -33,7 +33,7 @@ fn is_written_opened_and_read() {
     }
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, ALLOWED, hard).unwrap();
-    // Some hundred syncs prove nothing here.
+    // Prefer tmpfs, since hundreds of real syncs would add nothing to this test.
     let memory = Path::new("/dev/shm");
     let dir = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }.unwrap();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(dir.path()).unwrap());

@@ -1,7 +1,7 @@
-//! Frames that are stored again in the place of damaged ones (faults 4 and 6), and doubts, through crashes.
+//! Tests frame repair (faults 4 and 6) and doubts across crashes.
 //!
-//! The law: at every moment a damaged frame is quarantined or repaired; never is something else served, and never is
-//! a repair that was acknowledged forgotten.
+//! A damaged frame is always either quarantined or repaired. Wrong data is never served, and an acknowledged repair is
+//! never lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use rand::{RngExt, SeedableRng};
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 8192, stock: 1, reserve_bytes: 0 };
 
-/// A log of events, some rounds long, of which an index knows a part.
+/// A log of several rounds, partly applied to an index.
 struct World {
     disk: Arc<SimDisk>,
     kv: Arc<MemoryKeyValue>,
@@ -43,7 +43,7 @@ impl World {
     fn new(seed: u64, rng: &mut Rng, frames: u64, applied: u64, flushed: u64) -> Self {
         let (disk, kv, id) = (formatted(seed), Arc::new(MemoryKeyValue::new()), shard(0));
         let mut world = Self { disk, kv, id, log: Vec::new() };
-        let (mut volume, _, index) = world.open().expect("a new volume");
+        let (mut volume, _, index) = world.open().expect("create volume");
         let mut chain = Chain::GENESIS;
         for seq in 1..=frames {
             let fields = meridian_storage::FrameHeader {
@@ -76,7 +76,7 @@ impl World {
     fn damage(&self, seq: u64, rng: &mut Rng, hides: bool) {
         let place = self.log[seq as usize - 1].1;
         if hides {
-            // The round's header, and with it all that recovery could tell of the round.
+            // Destroy the round's header, which hides all its entries from recovery.
             self.disk.zero(&file_name(place.file), place.at - place.at % BLOCK as u64, 64);
         } else {
             let at = place.at + rng.random_range(FRAME_HEADER_BYTES as u64..u64::from(place.len));
@@ -84,13 +84,13 @@ impl World {
         }
     }
 
-    /// As the shards of a node open: what was stored again is told to the index. The frames that are quarantined, and
-    /// where each other one is read.
+    /// Applies relocations to the index, as a shard does at startup. Returns each frame's location, or `None` if it is
+    /// quarantined.
     fn state(&self, volume: &Volume, recovered: &Recovered, index: &Index) -> BTreeMap<Seq, Option<Place>> {
         let found = recovered.shards.get(&self.id).cloned().unwrap_or_default();
         for (seq, place) in &found.moved {
-            let again = volume.reader().read_expecting(*place, self.id, *seq).expect("recovery has read it");
-            index.relocate(self.id, &[(again.header, *place)]).expect("it is applied");
+            let again = volume.reader().read_expecting(*place, self.id, *seq).expect("read repaired frame");
+            index.relocate(self.id, &[(again.header, *place)]).expect("relocate applied frame");
         }
         let listed: BTreeMap<Seq, Place> = found.frames.iter().copied().collect();
         (1..=self.log.len() as u64)
@@ -126,8 +126,8 @@ fn a_damaged_frame_is_quarantined_or_repaired_at_every_moment() {
         for seq in &hit {
             world.damage(*seq, &mut rng, false);
         }
-        // Found while the process runs: nothing of the index is lost yet.
-        let (mut volume, _, index) = world.open().expect("a damaged volume opens");
+        // The damage is found while the process runs, so the index has lost nothing yet.
+        let (mut volume, _, index) = world.open().expect("open damaged volume");
         world.disk.crash_at(world.disk.ops() + rng.random_range(1..12));
         let again: Vec<Entry> =
             hit.iter().map(|seq| Entry::Moved(world.log[*seq as usize - 1].0.clone())).collect();
@@ -139,12 +139,12 @@ fn a_damaged_frame_is_quarantined_or_repaired_at_every_moment() {
                 .map(|(seq, place)| (world.log[*seq as usize - 1].0.header, place.expect("a frame's")))
                 .collect();
             if rng.random_bool(0.7) {
-                index.relocate(world.id, &moved).expect("all of them are applied");
+                index.relocate(world.id, &moved).expect("relocate applied frames");
                 if rng.random_bool(0.5) {
                     index.flush().unwrap();
                 }
             }
-            // The log goes on after it.
+            // The log continues after the repair.
             let (last, _) = world.log.last().expect("some");
             let next = frame(world.id, Seq(applied + 1), LogEpoch(1), last.header.chain, vec![1; 50]);
             let _ = volume.write_round(&[Entry::Frame(next)]).and_then(|_| volume.write_idle_round());
@@ -157,7 +157,7 @@ fn a_damaged_frame_is_quarantined_or_repaired_at_every_moment() {
             .disk
             .lose_power([PowerLoss::Any, PowerLoss::Nothing, PowerLoss::Everything][rng.random_range(0..3)]);
 
-        let (volume, recovered, index) = world.open().expect("a damaged volume opens");
+        let (volume, recovered, index) = world.open().expect("open damaged volume");
         let mark = index.applied(world.id).unwrap().map_or(Seq::ZERO, |mark| mark.seq);
         rolled_back +=
             u64::from(mark < Seq(applied) && written.is_ok() && hit.iter().any(|seq| *seq > mark.0));
@@ -171,19 +171,19 @@ fn a_damaged_frame_is_quarantined_or_repaired_at_every_moment() {
                 repaired += u64::from(is_damaged);
             }
         }
-        // The repaired place is hit as well, and repaired in its turn.
+        // Damage the repaired copy too, and repair it again.
         if let (Ok(_), Some(seq)) = (&written, hit.first()) {
             let place = state[&Seq(*seq)].expect("checked above");
             world.disk.flip(&file_name(place.file), place.at + FRAME_HEADER_BYTES as u64 + 1, 4);
             drop((volume, index));
-            let (mut volume, recovered, index) = world.open().expect("a damaged volume opens");
+            let (mut volume, recovered, index) = world.open().expect("open damaged volume");
             let state = world.state(&volume, &recovered, &index);
             if state[&Seq(*seq)].is_none() {
                 twice += 1;
                 let whole = world.log[*seq as usize - 1].0.clone();
-                volume.write_round(&[Entry::Moved(whole)]).expect("a disk that works");
+                volume.write_round(&[Entry::Moved(whole)]).expect("write repair");
                 drop((volume, index));
-                let (volume, recovered, index) = world.open().expect("a damaged volume opens");
+                let (volume, recovered, index) = world.open().expect("open damaged volume");
                 let state = world.state(&volume, &recovered, &index);
                 assert!(state[&Seq(*seq)].is_some(), "seed {seed}");
                 world.check(seed, &volume, &state);
@@ -204,15 +204,15 @@ fn rounds_that_are_gone_are_filled_from_what_was_stored_again() {
         for seq in [4, 5, 9] {
             world.damage(seq, &mut rng, true);
         }
-        let (mut volume, recovered, _) = world.open().expect("a damaged volume opens");
+        let (mut volume, recovered, _) = world.open().expect("open damaged volume");
         let found = &recovered.shards[&world.id];
         assert_eq!(found.missing, [Seq(4)..=Seq(5), Seq(9)..=Seq(9)], "seed {seed}");
         let again = [4, 5, 9].map(|seq| Entry::Moved(world.log[seq - 1].0.clone()));
-        volume.write_round(&again).expect("a disk that works");
-        let (_, recovered, _) = world.open().expect("a damaged volume opens");
+        volume.write_round(&again).expect("write repairs");
+        let (_, recovered, _) = world.open().expect("open damaged volume");
         let found = &recovered.shards[&world.id];
         assert!(found.missing.is_empty() && found.unsure_from.is_none(), "seed {seed}: {found:?}");
-        // An index that is made anew replays all of it.
+        // A rebuilt index replays all the frames.
         let (volume, recovered) = Volume::open(world.disk.clone(), CONFIG, &|_| Seq::ZERO).expect("a volume");
         let found = &recovered.shards[&world.id];
         let seqs: Vec<u64> = found.frames.iter().map(|(seq, _)| seq.0).collect();
@@ -229,11 +229,11 @@ fn a_truncation_drops_what_was_stored_again_above_it() {
     let mut rng = Rng::seed_from_u64(1);
     let world = World::new(1, &mut rng, 6, 6, 2);
     world.damage(5, &mut rng, false);
-    let (mut volume, _, _) = world.open().expect("a damaged volume opens");
+    let (mut volume, _, _) = world.open().expect("open damaged volume");
     volume.write_round(&[Entry::Moved(world.log[4].0.clone())]).unwrap();
     volume.write_round(&[Entry::Truncation { shard: world.id, from: Seq(4) }]).unwrap();
     world.kv.crash();
-    let (_, recovered, _) = world.open().expect("a damaged volume opens");
+    let (_, recovered, _) = world.open().expect("open damaged volume");
     let found = &recovered.shards[&world.id];
     assert_eq!(found.frames.iter().map(|(seq, _)| seq.0).collect::<Vec<_>>(), [3]);
     assert!(found.missing.is_empty() && found.moved.is_empty(), "{found:?}");
@@ -245,9 +245,9 @@ fn a_doubt_answers_for_the_damage_before_it_and_stands_until_it_is_over() {
         let mut rng = Rng::seed_from_u64(seed);
         let world = World::new(seed, &mut rng, 10, 6, 6);
         world.damage(8, &mut rng, hides);
-        // The last round too: what it held is not known, and may have been anything.
+        // Also destroy the last round, whose contents are then unknown.
         world.damage(10, &mut rng, true);
-        let (mut volume, recovered, _) = world.open().expect("a damaged volume opens");
+        let (mut volume, recovered, _) = world.open().expect("open damaged volume");
         let found = &recovered.shards[&world.id];
         assert!(found.missing.contains(&(Seq(8)..=Seq(8))) && found.unsure_from.is_some(), "{found:?}");
 
@@ -255,20 +255,20 @@ fn a_doubt_answers_for_the_damage_before_it_and_stands_until_it_is_over() {
         volume
             .write_round(&[doubt(Some(Seq(8))), Entry::Truncation { shard: world.id, from: Seq(8) }])
             .unwrap();
-        let (mut volume, recovered, _) = world.open().expect("a damaged volume opens");
+        let (mut volume, recovered, _) = world.open().expect("open damaged volume");
         let found = &recovered.shards[&world.id];
         assert_eq!((found.doubt, found.unsure_from), (Some(Seq(8)), None), "seed {seed}");
         assert_eq!(found.last.map(|last| last.seq), Some(Seq(7)), "seed {seed}");
         assert!(found.missing.is_empty(), "seed {seed}: {found:?}");
 
-        // Followed anew: another history from there on.
+        // The replica follows a new leader, whose history differs from here on.
         let next = frame(world.id, Seq(8), LogEpoch(2), world.log[6].0.header.chain, vec![9; 40]);
         volume.write_round(&[doubt(Some(Seq(8))), Entry::Frame(next.clone())]).unwrap();
-        let (mut volume, recovered, _) = world.open().expect("a damaged volume opens");
+        let (mut volume, recovered, _) = world.open().expect("open damaged volume");
         let found = &recovered.shards[&world.id];
         assert_eq!((found.doubt, found.last), (Some(Seq(8)), Some(next.header)), "seed {seed}");
         volume.write_round(&[doubt(None)]).unwrap();
-        let (_, recovered, _) = world.open().expect("a damaged volume opens");
+        let (_, recovered, _) = world.open().expect("open damaged volume");
         let found = &recovered.shards[&world.id];
         assert_eq!((found.doubt, found.unsure_from), (None, None), "seed {seed}");
         assert!(found.missing.is_empty(), "seed {seed}: {found:?}");
@@ -282,12 +282,12 @@ fn the_log_goes_on_after_what_is_applied_even_where_that_is_lost() {
     for seq in 6..=8 {
         world.damage(seq, &mut rng, true);
     }
-    let (mut volume, recovered, _) = world.open().expect("a damaged volume opens");
+    let (mut volume, recovered, _) = world.open().expect("open damaged volume");
     assert_eq!(recovered.shards[&world.id].last.map(|last| last.seq), Some(Seq(5)));
     let next = frame(world.id, Seq(9), LogEpoch(1), world.log[7].0.header.chain, vec![9; 40]);
     let doubt = Entry::Doubt { shard: world.id, from: Some(Seq(9)) };
-    volume.write_round(&[doubt, Entry::Frame(next)]).expect("it follows what is applied");
-    let (_, recovered, _) = world.open().expect("a damaged volume opens");
+    volume.write_round(&[doubt, Entry::Frame(next)]).expect("append after the applied mark");
+    let (_, recovered, _) = world.open().expect("open damaged volume");
     let found = &recovered.shards[&world.id];
     assert_eq!(found.missing, [Seq(6)..=Seq(8)]);
     assert_eq!(found.last.map(|last| last.seq), Some(Seq(9)));

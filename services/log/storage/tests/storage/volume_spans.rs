@@ -1,4 +1,4 @@
-//! Frames that are read with what lies around them are the frames that are read alone.
+//! Tests that span reads return the same frames as individual reads.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ const CONFIG: VolumeConfig =
 
 type Frames = Vec<(ShardId, Seq, Place)>;
 
-/// Several files of frames of all sizes, the largest longer than a span.
+/// Writes several files with frames of many sizes, some longer than a span.
 fn volume(disk: &Arc<SimDisk>) -> (Volume, Frames) {
     let (mut volume, _) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
     let mut rng = Rng::seed_from_u64(1);
@@ -82,7 +82,7 @@ fn what_is_damaged_is_found_and_what_is_beside_it_is_read() {
         let read = reader.by_spans().read(place, id, seq);
         assert_eq!(read.is_err(), number == 1, "{read:?}");
     }
-    // What is read from memory was on the disk; and it is not kept where nobody reads.
+    // A cached span keeps serving the bytes it read, and is evicted once idle.
     let (id, seq, place) = frames[0];
     assert!(reader.by_spans().read(place, id, seq).is_ok());
     assert!(disk.flip(&file_name(place.file), place.at + 40, 4));
@@ -107,7 +107,7 @@ fn what_is_not_synced_yet_is_not_held() {
         let entries = [Entry::Frame(frame.clone())];
         let places = volume.write_round(&entries).unwrap();
         model.apply(&entries, Some(&places));
-        // The span that it is in is not full: were it kept, the next frames would be missing from it.
+        // The frame's span is incomplete. If it were cached, it would lack the later frames.
         assert_eq!(reader.by_spans().read(places[0].unwrap(), shard(0), seq).unwrap(), frame);
     }
 }

@@ -1,4 +1,4 @@
-//! The writer thread over the simulated disk: what it answers, when, and when never.
+//! Tests when the writer acknowledges submissions, and when it must not, on the simulated disk.
 
 use std::io;
 use std::sync::Arc;
@@ -25,16 +25,16 @@ struct World {
     fatal: Receiver<io::Error>,
 }
 
-/// Who writes small rounds.
+/// Selects the thread that writes small rounds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WrittenBy {
-    /// The writer's thread, as all.
+    /// The writer thread writes all rounds.
     Thread,
-    /// Whoever submits.
+    /// An inline writer writes the small rounds.
     Inline,
 }
 
-/// Each test, for either.
+/// Runs each listed test in both write modes.
 macro_rules! whoever_writes {
     ($($test:ident),* $(,)?) => {
         mod the_thread_writes {
@@ -56,7 +56,7 @@ whoever_writes! {
     a_frame_out_of_order_is_a_bug_that_is_not_survived,
 }
 
-/// Writes what is small from now on, on a thread of its own, for as long as the test runs.
+/// Starts a thread that writes small rounds inline for the rest of the test.
 fn write_inline(handle: &WriterHandle) {
     let (call, called) = channel();
     handle.set_inline_writer(move || _ = call.send(()));
@@ -78,7 +78,7 @@ fn start(disk: Arc<SimDisk>, by: WrittenBy) -> World {
 
 fn submit(handle: &WriterHandle, shard: ShardId, entries: Vec<Entry>) -> Receiver<Flushed> {
     let (send, receive) = channel();
-    // Whoever waits may have given up.
+    // The receiver may have been dropped.
     let done = Box::new(move |flushed| drop(send.send(flushed)));
     handle.submit(Submission { shard, entries, done });
     receive
@@ -102,7 +102,7 @@ fn wait_for(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
-/// A file gets its name in the stock with the last operation of its making.
+/// Waits for a complete spare file. The rename is the last disk operation in creating it.
 fn wait_for_stock(world: &World) {
     let stocked = |name: &String| name.starts_with("stock-") && !name.ends_with(".part");
     wait_for("the stock", || world.disk.list().unwrap().iter().any(stocked));
@@ -131,7 +131,7 @@ fn what_many_shards_submit_is_synced_in_few_rounds(by: WrittenBy) {
     assert_eq!(rounds.load(Ordering::Relaxed), 800);
     assert_eq!(world.handle.queued_bytes(), 0);
     assert!(world.handle.synced_rounds() < 800, "{} rounds", world.handle.synced_rounds());
-    // All of it was answered, so none of it needs the page cache.
+    // Everything was acknowledged, so it must survive losing the page cache.
     world.handle.shutdown();
     world.thread.join().unwrap();
     world.disk.lose_power(PowerLoss::Nothing);
@@ -147,7 +147,7 @@ fn what_many_shards_submit_is_synced_in_few_rounds(by: WrittenBy) {
 }
 
 fn nothing_is_answered_before_it_is_synced(by: WrittenBy) {
-    // Every answer is followed by a power loss at that very moment.
+    // Cut the power at the moment of the last acknowledgement.
     for n in 1..20 {
         let world = start(formatted(n), by);
         let log = log(shard(0), n, 2000);
@@ -172,12 +172,12 @@ fn nothing_is_answered_before_it_is_synced(by: WrittenBy) {
     }
 }
 
-/// Fault 9.
+/// Covers fault 9: a failed sync is never retried.
 fn a_sync_that_fails_ends_the_writer_and_answers_nothing(by: WrittenBy) {
     let world = start(formatted(1), by);
     let log = log(shard(0), 3, 10);
     submit(&world.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(LONG).unwrap();
-    // Or the sync that fails could be one of the thread that makes files ahead.
+    // Otherwise the failing sync could belong to the file pool thread.
     wait_for_stock(&world);
     world.disk.fail_sync(0);
     let second = submit(&world.handle, shard(0), vec![Entry::Frame(log[1].clone())]);
@@ -219,7 +219,7 @@ fn a_full_disk_holds_submissions_up_and_goes_on_by_itself(by: WrittenBy) {
 fn queued_frames_that_a_later_truncation_drops_are_skipped(by: WrittenBy) {
     let world = start(formatted(1), by);
     let old = log(shard(0), 6, 100);
-    // The writer is held in an answer while the rest is queued.
+    // Block the writer in a callback while the rest is queued.
     let (hold, held) = channel::<()>();
     let entries = old[..2].iter().cloned().map(Entry::Frame).collect();
     let done = Box::new(move |_| held.recv().unwrap());
@@ -255,7 +255,7 @@ fn queued_frames_that_a_later_truncation_drops_are_skipped(by: WrittenBy) {
     assert_eq!(volume.reader().read(truncation[2].unwrap()).unwrap(), again);
 }
 
-/// The empty round that tells a torn tail from damage comes once, 20 ms after the last one, and no more.
+/// Exactly one empty round, which distinguishes a torn tail from damage, follows 20 ms after the last write.
 fn one_empty_round_follows_when_idle(by: WrittenBy) {
     let world = start(formatted(1), by);
     let frame = log(shard(0), 1, 10).remove(0);
@@ -281,7 +281,7 @@ fn a_frame_out_of_order_is_a_bug_that_is_not_survived(by: WrittenBy) {
     world.thread.join().unwrap();
 }
 
-/// By whom a submission of these frames was answered.
+/// Submits `frames` and returns the name of the thread that completed them.
 fn answered_by(handle: &WriterHandle, frames: &[Frame]) -> String {
     let (send, receive) = channel();
     let by = move |_| send.send(std::thread::current().name().unwrap_or_default().to_owned()).unwrap();
@@ -302,7 +302,7 @@ fn the_inline_writer_writes_what_is_small_and_the_thread_the_rest() {
         answered_by(&world.handle, frame);
     }
     assert_eq!(answered_by(&world.handle, &log[12..79]), "volume-writer", "more than 64 KiB");
-    // Of the file's 256 KiB less is left than what two small rounds may take.
+    // The 256 KiB file now has less space left than two maximum-size inline rounds.
     assert_eq!(answered_by(&world.handle, &log[79..]), "volume-writer", "the next file is near");
     world.handle.shutdown();
     world.thread.join().unwrap();
@@ -333,7 +333,7 @@ fn the_thread_writes_what_comes_while_it_writes() {
     world.handle.submit(Submission { shard: shard(0), entries, done });
     wait_for("a round", || world.handle.synced_rounds() > 0);
     let small = submit(&world.handle, shard(0), vec![Entry::Frame(log[70].clone())]);
-    // Not by the inline writer, which finds the volume in use, and does not wait for it.
+    // The inline writer finds the volume locked and does not wait for it.
     assert!(small.recv_timeout(Duration::from_millis(100)).is_err());
     hold.send(()).unwrap();
     small.recv_timeout(LONG).unwrap();

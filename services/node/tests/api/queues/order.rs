@@ -1,4 +1,4 @@
-//! The order of a key whose events lie in several lanes.
+//! Tests of per-key ordering when a key's events are in several lanes.
 
 use std::collections::BTreeMap;
 

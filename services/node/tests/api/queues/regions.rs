@@ -1,8 +1,8 @@
-//! Workers that reach another region than their queue's.
+//! Tests of workers that connect to a different region than their queue's.
 
 use super::*;
 
-/// Two regions, and a queue in the first that has done one job and leased another.
+/// Starts two regions, with a queue in the first that has completed one job and leased another.
 async fn start() -> (TestNode, TestNode, v1::LeasedEvent) {
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (eu, us) = (nodes.remove(1), nodes.remove(0));

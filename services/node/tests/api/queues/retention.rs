@@ -1,4 +1,4 @@
-//! Queue operations on events that the stream has dropped, and on dead letters from before a reset.
+//! Tests of queue operations on expired or trimmed events, and on dead letters from before a reset.
 
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::{

@@ -1,4 +1,4 @@
-//! Default dead-letter streams of teams whose stream names share a prefix.
+//! Tests of default dead-letter streams for teams whose stream names share a prefix.
 
 use meridian_sdk::StartFrom;
 
@@ -26,7 +26,7 @@ async fn default_dead_letters_do_not_reach_another_team() {
     let refused = queues(&node).receive(implicit).await.map_err(refusal);
     assert_reason(refused, Reason::PermissionDenied, "jobs.eu.dead is the other team's");
 
-    // The default of release 0.2.0 stays, and needs no permission.
+    // A queue keeps the default name from release 0.2.0, which needs no extra permission.
     let old = v1::QueueSettings { dead_letters: "jobs.us.old.dead".into(), ..Default::default() };
     owner.put_queue("jobs", "us.old", old, StartFrom::Start).await.unwrap();
     assert_eq!(create("us.old").await.unwrap().0.dead_letters, "jobs.us.old.dead");

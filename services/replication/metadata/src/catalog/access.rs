@@ -1,4 +1,4 @@
-//! Who may do what, as the catalog has it: service accounts, API keys, grants.
+//! Access control state of the catalog: service accounts, API keys and grants.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use rpds::RedBlackTreeMapSync;
 use super::refusal::{Refusal, RefusalCode as Code};
 use super::rows::ServiceAccountRow;
 
-/// A row is in memory on every node.
+/// Limited because every node holds all accounts in memory.
 const DESCRIPTION_BYTES: usize = 256;
 
-/// Accounts, keys and grants. Cheap to clone, however many: versions share what did not change.
+/// Service accounts, API keys and grants. Cheap to clone, because versions share unchanged data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
     accounts: RedBlackTreeMapSync<PrincipalName, Arc<ServiceAccountRow>>,
@@ -26,7 +26,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// From rows that were stored.
+    /// Rebuilds the state from the rows of a snapshot.
     pub(super) fn of_rows(
         accounts: impl IntoIterator<Item = ServiceAccountRow>,
         keys: impl IntoIterator<Item = StoredKey>,
@@ -46,44 +46,43 @@ impl Access {
         access
     }
 
-    /// Whom a key speaks for.
+    /// Returns the principal that `key` authenticates.
     ///
     /// # Errors
-    /// [`KeyRefused`]: nobody.
+    /// Fails if the key is unknown or not valid at `now`.
     pub fn principal_of(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyRefused> {
         self.keys.get(&key.id()).ok_or(KeyRefused::Unknown(key.id()))?.check(key, now)
     }
 
-    /// The key that a proof of SCRAM was made with, expired or not, and the answer to that. None: no key of its principal.
+    /// Returns the key that a SCRAM proof was made with, even if it has expired, and the server signature. `None` if no
+    /// key of the principal matches.
     pub fn key_proven_by(&self, proof: &Proof) -> Option<(&Arc<StoredKey>, Signature)> {
         let mut own = self.keys().filter(|key| key.principal == proof.principal);
         own.find_map(|key| Some((key, key.scram.as_ref()?.check(proof)?)))
     }
 
-    /// Whether a principal may do something.
+    /// Checks that `principal` has `permission` on `resource`.
     ///
     /// # Errors
-    /// [`Denied`] says what is missing.
+    /// [`Denied`] names the missing permission.
     pub fn decide(&self, who: &PrincipalName, what: Permission, on: &Resource) -> Result<(), Denied> {
         self.grants.decide(who, what, on)
     }
 
-    /// The grants.
     pub fn grants(&self) -> &Grants {
         &self.grants
     }
 
-    /// A service account.
     pub fn account(&self, name: &PrincipalName) -> Option<&Arc<ServiceAccountRow>> {
         self.accounts.get(name)
     }
 
-    /// The service accounts by name.
+    /// Iterates over service accounts in name order.
     pub fn accounts(&self) -> impl Iterator<Item = &Arc<ServiceAccountRow>> {
         self.accounts.values()
     }
 
-    /// Those after a name, where one is given.
+    /// Iterates over service accounts in name order, starting after `name` if it is given.
     pub fn accounts_after(
         &self,
         name: Option<&PrincipalName>,
@@ -92,7 +91,6 @@ impl Access {
         self.accounts.range::<PrincipalName, _>(after).map(|(_, row)| row)
     }
 
-    /// A principal's home tenant.
     pub fn home(&self, principal: &PrincipalName) -> Option<&HomeTenant> {
         self.homes.get(principal)
     }
@@ -114,23 +112,22 @@ impl Access {
         (granted != only && self.home(&grant.principal).is_none()).then_some(only)
     }
 
-    /// An API key.
     pub fn key(&self, id: KeyId) -> Option<&Arc<StoredKey>> {
         self.keys.get(&id)
     }
 
-    /// The API keys by id.
+    /// Iterates over API keys in id order.
     pub fn keys(&self) -> impl Iterator<Item = &Arc<StoredKey>> {
         self.keys.values()
     }
 
-    /// Those after an id, where one is given.
+    /// Iterates over API keys in id order, starting after `id` if it is given.
     pub fn keys_after(&self, id: Option<KeyId>) -> impl Iterator<Item = &Arc<StoredKey>> {
         let after = (id.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
         self.keys.range::<KeyId, _>(after).map(|(_, key)| key)
     }
 
-    /// Whether somebody can say who may do what, with a key that is valid now.
+    /// Whether any principal that can manage access has an API key that is valid at `now`.
     pub fn has_owner(&self, now: Timestamp) -> bool {
         let owns = |key: &Arc<StoredKey>| {
             self.decide(&key.principal, Permission::ManageAccess, &Resource::Cluster).is_ok()
@@ -138,7 +135,7 @@ impl Access {
         self.keys().any(|key| key.is_valid_at(now) && owns(key))
     }
 
-    /// Refuses a principal that has nothing to hold on to.
+    /// Rejects node principals and service accounts that do not exist.
     pub(super) fn check_principal(&self, name: &PrincipalName) -> Result<(), Refusal> {
         let refuse = |code, message: String| Err(Refusal::new(code, message));
         match name.kind() {
@@ -243,7 +240,7 @@ impl Access {
     pub(super) fn note_used(&mut self, ids: &[KeyId], at: Timestamp) -> bool {
         let mut changed = false;
         for id in ids {
-            // One that was revoked meanwhile stays so.
+            // Skip keys that were revoked in the meantime.
             if let Some(key) = self.key(*id).filter(|key| key.last_used.is_none_or(|last| last < at)) {
                 let key = StoredKey { last_used: Some(at), ..StoredKey::clone(key) };
                 self.keys.insert_mut(*id, Arc::new(key));

@@ -1,4 +1,4 @@
-//! Changes of who may do what, and of tenants, which bound it.
+//! Applies changes to tenants and access control.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::state::Catalog;
 use crate::catalog::FeatureLevel;
 
 impl AccessChange {
-    /// The feature level that it needs: nodes of earlier builds do not know all roles, nor groups, nor SCRAM.
+    /// The feature level that this change needs. Older builds lack some roles, group grants and SCRAM.
     pub fn level(&self) -> FeatureLevel {
         match self {
             Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.role == Role::Billing => {
@@ -33,7 +33,7 @@ impl AccessChange {
     }
 }
 
-/// The refusal to change what is the cluster's own.
+/// The error for an attempt to change the system tenant.
 pub(super) fn own_tenant() -> Refusal {
     let message = format!(
         "tenant {} is reserved for the cluster and cannot be created or changed",
@@ -43,7 +43,7 @@ pub(super) fn own_tenant() -> Refusal {
 }
 
 impl Catalog {
-    /// Whether the principal of this name may publish to any stream of a tenant. A deleted one may not.
+    /// Whether `principal` may publish to at least one stream of `tenant`. False if it was deleted.
     pub fn may_publish_in(&self, principal: &str, tenant: TenantId) -> bool {
         let named = principal.parse::<PrincipalName>().ok().zip(self.tenant(tenant));
         named.is_some_and(|(principal, tenant)| {
@@ -51,7 +51,7 @@ impl Catalog {
         })
     }
 
-    /// Changes who may do what, unless nobody could say so any more.
+    /// Applies an access change, unless it would leave the cluster without an owner.
     pub(super) fn change_access(&mut self, change: AccessChange, at: Timestamp) -> Reply {
         let mut access = self.access.clone();
         let mut deleted = None;

@@ -1,4 +1,4 @@
-//! What is said of who may do what, and what is refused.
+//! Tests of access control changes in the catalog.
 
 use meridian_access::{ApiKey, Grant, HomeTenant, KeyId, PrincipalName, Proof, Salt, ScramHash, StoredKey};
 
@@ -30,7 +30,7 @@ fn account(name: &str) -> AccessChange {
     AccessChange::CreateServiceAccount(ServiceAccountRow { name, description, created_at: Timestamp(0) })
 }
 
-/// Through the bytes that are logged.
+/// Applies an access change in its encoded form and returns whether it changed anything.
 fn change(catalog: &mut Catalog, ms: u64, change: AccessChange) -> Result<bool, RefusalCode> {
     let command = at(ms, Change::ChangeAccess(change));
     let reply = Machine::apply(catalog, &command.to_bytes()).unwrap();
@@ -41,7 +41,7 @@ fn change(catalog: &mut Catalog, ms: u64, change: AccessChange) -> Result<bool, 
     }
 }
 
-/// Of a cluster with the owner `user:ada`, who has key 1.
+/// Returns a catalog whose owner is `user:ada`, with API key 1.
 fn owned() -> Catalog {
     let mut catalog = founded();
     let all = [
@@ -71,7 +71,7 @@ fn the_same_again_is_no_error_and_a_snapshot_has_it_all() {
         }
     }
     assert_eq!(catalog.access().key(KeyId(2)).unwrap().last_used, Some(Timestamp(9)));
-    // Created again without a word on what it is for, it keeps that.
+    // Creating the account again without a description keeps the existing one.
     let bare = ServiceAccountRow {
         name: who("service:billing"),
         description: String::new(),
@@ -114,7 +114,7 @@ fn a_cluster_keeps_an_owner_with_a_valid_key() {
     let revoke = || AccessChange::RevokeApiKey(KeyId(1));
     assert_eq!(change(&mut catalog, 50, revoke()), Err(RefusalCode::LastOwner), "that key has expired");
     assert_eq!(change(&mut catalog, 49, revoke()), Ok(true));
-    // Nobody is left who could be the last.
+    // No owner has a valid key any more, so the last-owner check does not apply.
     assert_eq!(change(&mut catalog, 50, AccessChange::DeleteGrant(ada())), Ok(true));
 }
 

@@ -1,4 +1,4 @@
-//! Who may do what, between the catalog's types and the protobuf that is logged and stored.
+//! Converts access control types to and from their protobuf form in the log and in snapshots.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -151,7 +151,7 @@ fn home_of(wire: &v1::CatalogHomeTenant) -> Result<(PrincipalName, HomeTenant), 
     Ok((read(&wire.principal)?, HomeTenant { tenant: read(&wire.tenant)?, automatic: wire.automatic }))
 }
 
-/// Puts all rows into a snapshot.
+/// Writes all access control rows into a snapshot.
 pub(super) fn store(access: &Access, state: &mut v1::CatalogState) {
     state.service_accounts = access.accounts().map(|row| row.as_ref().into()).collect();
     state.api_keys = access.keys().map(|key| key_to_wire(key)).collect();
@@ -160,7 +160,7 @@ pub(super) fn store(access: &Access, state: &mut v1::CatalogState) {
         access.homes_after(None).map(|(name, home)| home_to_wire(name, Some(home))).collect();
 }
 
-/// Takes them out of one.
+/// Reads the access control rows from a snapshot.
 pub(super) fn restore(state: &mut v1::CatalogState) -> Result<Access, Refusal> {
     let accounts = std::mem::take(&mut state.service_accounts).into_iter().map(TryInto::try_into);
     let accounts: Vec<_> = accounts.collect::<Result<_, _>>()?;

@@ -1,4 +1,5 @@
-//! One function a command: checks all, then changes. A refusal leaves the state as it was.
+//! Applies catalog commands. Each handler validates first and mutates afterwards, so a rejected command leaves the
+//! state unchanged.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,14 +25,14 @@ use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::state::{Answered, Catalog, Founded, REMEMBERED};
 use crate::catalog::FeatureLevel;
 
-/// Clusters begin to count their streams at one of so many numbers, so far apart.
+/// A cluster's stream ids start at one of this many offsets, which are `STREAM_ID_RANGE_SIZE` apart.
 const CLUSTERS: u64 = 1_000_000;
 const STREAMS_APART: u64 = 1_000;
 
-/// So many of the numbers of partitions that a stream had are remembered. A retry comes long before as many others.
+/// Number of earlier partition counts recorded per stream. A retry arrives long before this many further increases.
 const GROWTHS: usize = 16;
 
-/// The level from which on a command may be applied. A command that a later build adds takes the next level.
+/// The feature level that `change` needs. A command added by a later build takes the next level.
 fn level_of(change: &Change) -> FeatureLevel {
     match change {
         Change::CreateStream(CreateStream { settings, .. })
@@ -51,8 +52,8 @@ fn level_of(change: &Change) -> FeatureLevel {
     }
 }
 
-/// The id of a cluster's first stream. Most clusters have others, so that a cursor of one that is lost is refused by the one that its backup was
-/// brought back to.
+/// Returns the id of a cluster's first stream. It differs between most clusters, so a cluster restored from a backup
+/// rejects the cursors of the lost one.
 fn first_stream(cluster: ClusterUuid, feature_level: u32) -> u64 {
     if feature_level < FeatureLevel::MinRegions.number() {
         return 1;
@@ -62,10 +63,10 @@ fn first_stream(cluster: ClusterUuid, feature_level: u32) -> u64 {
 }
 
 impl Catalog {
-    /// Applies a command. The same commands in the same order give the same state, everywhere.
+    /// Applies a command. Deterministic: the same commands in the same order produce the same state on every node.
     ///
     /// # Errors
-    /// [`Refusal`] where the command changed nothing.
+    /// [`CatalogError`] if the command is rejected. The state is then unchanged.
     pub fn apply(&mut self, command: Command) -> Reply {
         if let Some(answered) = self.answered.iter().rev().find(|a| a.request == command.request) {
             return Ok(answered.outcome.clone());
@@ -290,7 +291,7 @@ impl Catalog {
         Ok(Outcome::StreamDeleted(stream))
     }
 
-    /// A stream that may be changed.
+    /// Returns the stream, or an error if it does not exist or belongs to the system tenant.
     pub(super) fn known_stream(&self, id: StreamId) -> Result<Arc<StreamRow>, Refusal> {
         match self.stream(id) {
             Some(stream) if stream.tenant == TenantId::SYSTEM => Err(own_tenant()),

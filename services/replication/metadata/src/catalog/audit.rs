@@ -1,7 +1,7 @@
-//! The audit stream, and the events that wait to get there because their region cannot publish them.
+//! The audit stream, and the audit events that are buffered in the catalog because their region cannot publish them.
 //!
-//! A change of the catalog needs a majority of its voters, and so does keeping an event here: whoever can make such a change can
-//! record it, whatever state the region is in.
+//! Buffering an event needs a majority of the catalog's voters, like any other change. So every catalog change can be
+//! audited, whatever state the region is in.
 
 use bytes::Bytes;
 use meridian_access::AUDIT_STREAM;
@@ -13,7 +13,7 @@ use super::reply::{Outcome, Reply};
 use super::rows::StreamSettings;
 use super::state::Catalog;
 
-/// The most events that wait, and the longest: they are in memory on every node.
+/// Pending events are limited in number and size, because every node holds them in memory.
 const WAITING: usize = 1000;
 const EVENT_BYTES: usize = 16 * 1024;
 
@@ -22,7 +22,7 @@ pub(super) fn change_audit(catalog: &mut Catalog, change: AuditChange, at: Times
         AuditChange::Open => return open_audit(catalog, at),
         AuditChange::Keep(event) => {
             check_event(&event, catalog.audit_waiting.size())?;
-            // Each command that is done has a revision of its own.
+            // Every successful command has its own revision, so the key is unique.
             catalog.audit_waiting.insert_mut(catalog.revision + 1, event);
         }
         AuditChange::Published(numbers) => {

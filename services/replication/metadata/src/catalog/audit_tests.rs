@@ -1,4 +1,4 @@
-//! The audit stream is the cluster's own, and what waits for it is kept within bounds.
+//! Tests of the audit stream and of the limits on pending audit events.
 
 use bytes::Bytes;
 use meridian_access::Role;
@@ -6,7 +6,7 @@ use meridian_access::Role;
 use super::*;
 use crate::catalog::FeatureLevel;
 
-/// Through the bytes that are logged.
+/// Applies a change in the encoded form that the log stores.
 fn change(catalog: &mut Catalog, change: Change) -> Reply {
     let reply = Machine::apply(catalog, &at(5, change).to_bytes()).unwrap();
     reply_from_bytes(&reply).unwrap()
@@ -49,7 +49,7 @@ fn it_is_opened_once_and_nobody_changes_it() {
         assert_eq!(code(change(&mut catalog, refused.clone())), RefusalCode::TenantInUse, "{refused:?}");
         assert_eq!(catalog, before);
     }
-    // The next tenant and the next stream are numbered as ever.
+    // The system tenant does not use up a tenant id.
     let shop = AccessChange::CreateTenant(TenantName::new("shop").unwrap());
     change(&mut catalog, Change::ChangeAccess(shop)).unwrap();
     assert_eq!(catalog.tenant_named(&TenantName::new("shop").unwrap()).unwrap().id, TenantId(2));

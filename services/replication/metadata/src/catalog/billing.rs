@@ -1,4 +1,4 @@
-//! What is agreed with those who use the cluster, as the catalog has it: metering, organisations, quotas, budgets, rate cards.
+//! Billing state of the catalog: metering, organisations, quotas, budgets and rate cards.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,7 +14,7 @@ use super::fields::{narrow, principal};
 use super::outbox::Outbox;
 use super::refusal::{Refusal, malformed};
 
-/// See the module. Cheap to clone, however much: versions share what did not change.
+/// The catalog's billing state. Cheap to clone, because versions share unchanged data.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Billing {
     pub(super) started: Option<Arc<Started>>,
@@ -23,64 +23,63 @@ pub struct Billing {
     /// The name of each tenant's organisation.
     pub(super) members: RedBlackTreeMapSync<TenantId, String>,
     pub(super) cards: RedBlackTreeMapSync<String, CardRow>,
-    /// The last version of each card that was deleted. Invoices name a card and its version, so another of its name goes on from there.
+    /// The last version of each deleted rate card. Invoices refer to a card by name and version, so a new card of that
+    /// name continues from there.
     pub(super) deleted_cards: RedBlackTreeMapSync<String, u64>,
     pub(super) tenant_quotas: RedBlackTreeMapSync<TenantId, Arc<v1::Quota>>,
     pub(super) principal_quotas: RedBlackTreeMapSync<PrincipalName, Arc<v1::Quota>>,
     pub(super) quota_version: u64,
     pub(super) terms_version: u64,
-    /// How many of each there have been.
+    /// Number of organisations ever created, which is also the last id assigned.
     pub(super) organisations_made: u64,
     pub(super) invoices: u64,
     pub(super) credit_notes: u64,
 }
 
-/// The messages have no floating numbers.
+/// `Eq` holds because the protobuf messages contain no floats.
 impl Eq for Billing {}
 
-/// That metering has begun, and what there was by then.
+/// The metering settings, and the streams and incarnations that existed when metering started.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Started {
     pub metering: v1::Metering,
-    /// The first number that no stream had had.
+    /// The first stream id that was unassigned when metering started.
     pub next_stream: StreamId,
     pub incarnations: BTreeMap<RegionId, Incarnation>,
 }
 
-/// An organisation, and what goes with it.
+/// An organisation with its budgets and invoicing status.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct OrganisationRow {
-    /// As it was agreed.
     pub organisation: Arc<v1::Organisation>,
-    /// The last month that it has an invoice for, as YYYY-MM. Empty: none.
+    /// The last invoiced month, as YYYY-MM. Empty if there is no invoice.
     pub sealed_through: String,
-    /// That of its invoices. Empty: it has none.
+    /// Currency of the organisation's invoices. Empty if there is no invoice.
     pub currency: String,
     pub(super) budgets: RedBlackTreeMapSync<String, Arc<v1::Budget>>,
 }
 
 impl OrganisationRow {
-    /// Whether a principal is among its owners.
+    /// Whether `principal` is an owner of the organisation.
     pub fn is_owned_by(&self, principal: &PrincipalName) -> bool {
         self.organisation.owners.iter().any(|owner| owner == principal.as_str())
     }
 
-    /// Its budgets by name.
+    /// Iterates over the budgets in name order.
     pub fn budgets(&self) -> impl Iterator<Item = &Arc<v1::Budget>> {
         self.budgets.values()
     }
 }
 
-/// A rate card in its present version.
+/// The current version of a rate card.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CardRow {
-    /// As it was given.
     pub card: Arc<v1::RateCard>,
-    /// The last month that was billed by it, as YYYY-MM. Empty: none was.
+    /// The last month billed with this card, as YYYY-MM. Empty if it was never used.
     pub sealed_through: String,
 }
 
-/// The rows from a name on.
+/// Iterates over the rows whose names sort at or after `name`.
 fn from<'a, T>(
     rows: &'a RedBlackTreeMapSync<String, T>,
     name: &str,
@@ -89,12 +88,12 @@ fn from<'a, T>(
 }
 
 impl Billing {
-    /// Since when usage is metered, and in which windows; none: it is not.
+    /// The start time and window length of metering. `None` if usage is not metered.
     pub fn metering(&self) -> Option<&v1::Metering> {
         self.started.as_ref().map(|started| &started.metering)
     }
 
-    /// Whether a stream and a writer were both there before metering began.
+    /// Whether both the stream and the origin existed before metering started.
     pub fn predates(&self, stream: StreamId, origin: Origin) -> bool {
         self.started.as_ref().is_some_and(|started| {
             let then = started.incarnations.get(&origin.region);
@@ -102,38 +101,37 @@ impl Billing {
         })
     }
 
-    /// The number of the newest fact; 0: there was none.
+    /// Number of the newest billing fact, or 0 if there is none.
     pub fn last_fact(&self) -> u64 {
         self.outbox.last()
     }
 
-    /// The facts that are not known to be safe in the stream of usage, the oldest first.
+    /// Iterates over the facts not yet known to be durable in the usage stream, oldest first.
     pub fn waiting(&self) -> impl Iterator<Item = &Arc<v1::BillingFact>> {
         self.outbox.waiting()
     }
 
-    /// Rises with each change of an organisation or a card, and with each invoice and credit note. What was checked against those is
-    /// proposed under it.
+    /// Increases with each change to an organisation or rate card, and with each invoice and credit note. A proposal
+    /// that was validated against these carries the version.
     pub fn terms_version(&self) -> u64 {
         self.terms_version
     }
 
-    /// An organisation by its name.
     pub fn organisation(&self, name: &str) -> Option<&OrganisationRow> {
         self.organisations.get(name)
     }
 
-    /// The one that a tenant is in.
+    /// Returns the organisation that `tenant` belongs to.
     pub fn organisation_of(&self, tenant: TenantId) -> Option<&OrganisationRow> {
         self.organisation(self.members.get(&tenant)?)
     }
 
-    /// The organisations by name.
+    /// Iterates over organisations in name order.
     pub fn organisations(&self) -> impl Iterator<Item = &OrganisationRow> {
         self.organisations.values()
     }
 
-    /// Those from a name on.
+    /// Iterates over organisations in name order, starting at `name`.
     pub fn organisations_from<'a>(
         &'a self,
         name: &str,
@@ -141,55 +139,52 @@ impl Billing {
         from(&self.organisations, name)
     }
 
-    /// A rate card by its name.
     pub fn card(&self, name: &str) -> Option<&CardRow> {
         self.cards.get(name)
     }
 
-    /// The rate cards from a name on.
+    /// Iterates over rate cards in name order, starting at `name`.
     pub fn cards_from<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a CardRow> + use<'a> {
         from(&self.cards, name)
     }
 
-    /// The version that the next text under a name gets.
+    /// Returns the version that the next rate card called `name` will get.
     pub fn next_card_version(&self, name: &str) -> u64 {
         let last = self.card(name).map(|row| row.card.version);
         last.or_else(|| self.deleted_cards.get(name).copied()).unwrap_or(0) + 1
     }
 
-    /// A tenant's quota.
     pub fn tenant_quota(&self, tenant: TenantId) -> Option<&Arc<v1::Quota>> {
         self.tenant_quotas.get(&tenant)
     }
 
-    /// A principal's.
     pub fn principal_quota(&self, principal: &PrincipalName) -> Option<&Arc<v1::Quota>> {
         self.principal_quotas.get(principal)
     }
 
-    /// The quotas of tenants, by their numbers.
+    /// Iterates over tenant quotas in tenant id order.
     pub fn tenant_quotas(&self) -> impl Iterator<Item = (TenantId, &Arc<v1::Quota>)> {
         self.tenant_quotas.iter().map(|(tenant, quota)| (*tenant, quota))
     }
 
-    /// Those of principals, by their names.
+    /// Iterates over principal quotas in name order.
     pub fn principal_quotas(&self) -> impl Iterator<Item = (&PrincipalName, &Arc<v1::Quota>)> {
         self.principal_quotas.iter()
     }
 
-    /// Rises with each change of a quota; 0: there never was one.
+    /// Increases with each quota change. 0 if no quota was ever set.
     pub fn quota_version(&self) -> u64 {
         self.quota_version
     }
 
-    /// Has a fact published, if usage is metered.
+    /// Queues a fact for the usage stream, if usage is metered.
     pub(super) fn note(&mut self, fact: Fact, at: Timestamp) {
         if self.started.is_some() {
             self.outbox.put(fact, at);
         }
     }
 
-    /// The same for one that an invoice depends on.
+    /// Queues a fact that affects invoices, and increments the terms version.
     pub(super) fn note_terms(&mut self, fact: Fact, at: Timestamp) {
         self.terms_version += 1;
         self.note(fact, at);
@@ -200,7 +195,7 @@ fn owned<T: Clone>(row: &Arc<T>) -> T {
     T::clone(row)
 }
 
-/// None where nothing was ever agreed: such a snapshot has the bytes that earlier builds write.
+/// Returns `None` if billing was never used, so that the snapshot has the same bytes as older builds write.
 pub(super) fn store(billing: &Billing) -> Option<v1::CatalogBillingState> {
     let started = billing.started.as_deref();
     let origin = |(region, incarnation): (&RegionId, &Incarnation)| v1::Origin {
@@ -236,7 +231,7 @@ pub(super) fn store(billing: &Billing) -> Option<v1::CatalogBillingState> {
     })
 }
 
-/// The inverse of [`store`].
+/// The inverse of [`to_snapshot`].
 pub(super) fn restore(state: Option<v1::CatalogBillingState>) -> Result<Billing, Refusal> {
     let state = state.unwrap_or_default();
     let incarnation = |origin: &v1::Origin| {

@@ -21,20 +21,20 @@ use super::reply::{Outcome, Reply};
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;
 
-/// The longest text of a rate card, in bytes.
+/// Size limit of a rate card's text.
 pub const CARD_BYTES: usize = 64 * 1024;
-/// The most rate cards: they are in memory on every node.
+/// Limited because every node holds all rate cards in memory.
 const CARDS: usize = 1000;
 
 /// The maximum number of budgets of an organisation.
 const BUDGETS: usize = 100;
-/// The most thresholds of a budget, and the highest, in per cent.
+/// Maximum number of thresholds per budget.
 const THRESHOLDS: usize = 10;
 const HIGHEST_THRESHOLD: u32 = 1000;
 /// Longer than any decimal number that prices are computed with.
 const AMOUNT_BYTES: usize = 40;
 
-/// What the invoice or credit note is called that is the `count`th of its kind.
+/// Formats the number of the `count`th invoice or credit note, such as `INV-000001`.
 pub fn invoice_number(kind: v1::invoice::Kind, count: u64) -> String {
     let prefix = if kind == v1::invoice::Kind::CreditNote { "CN" } else { "INV" };
     format!("{prefix}-{count:06}")
@@ -103,10 +103,10 @@ impl Billing {
         Err(refuse(Code::VersionConflict, message))
     }
 
-    /// Whether the catalog would take a card, as far as it looks into one.
+    /// Runs the catalog's checks on a rate card, without parsing its text.
     ///
     /// # Errors
-    /// [`Refusal`] says why not.
+    /// [`CatalogError`] if the card would be rejected.
     pub fn check_card(&self, card: &v1::RateCard) -> Result<(), Refusal> {
         let v1::RateCard { name, text, currency, .. } = card;
         check_name("a rate card", name)?;
@@ -118,7 +118,7 @@ impl Billing {
             let message = format!("the limit of {CARDS} rate cards is reached; delete an unused one");
             return if self.cards.size() < CARDS { Ok(()) } else { Err(malformed(message)) };
         };
-        // What comes late for a month is billed on the next invoice, and one invoice has one currency.
+        // Late usage is billed on the next invoice, and an invoice has a single currency.
         let is_billed = !known.sealed_through.is_empty()
             || self
                 .organisations()
@@ -143,7 +143,7 @@ impl Billing {
         self.check_terms(under)?;
         let sealed_through = known.map(|known| known.sealed_through.clone()).unwrap_or_default();
         let card = v1::RateCard { version: self.next_card_version(&card.name), changed_at_ms: at.0, ..card };
-        // A card may be there before metering is, which then tells of it.
+        // If metering has not started, the card's fact is recorded when it does.
         self.note_terms(Fact::RateCard(card.clone()), at);
         self.deleted_cards.remove_mut(&card.name);
         self.cards.insert_mut(card.name.clone(), CardRow { card: Arc::new(card), sealed_through });
@@ -220,7 +220,7 @@ impl Billing {
                     "the invoice does not belong to the current organisation named {name}"
                 )));
             }
-            // Months sort as their texts do.
+            // YYYY-MM strings sort chronologically.
             if *month <= row.sealed_through || !billed.insert(name) {
                 let message =
                     format!("organisation {name} already has an invoice for {month} or a later month");
@@ -244,7 +244,7 @@ impl Billing {
         Ok(changed)
     }
 
-    /// Its organisation may be gone: an invoice is corrected all the same.
+    /// Issues a credit note, even if the organisation has been deleted.
     fn credit(&mut self, note: v1::Invoice, under: u64, at: Timestamp) -> Result<bool, Refusal> {
         self.check_metered()?;
         self.check_terms(under)?;

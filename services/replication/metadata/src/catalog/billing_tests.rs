@@ -1,4 +1,4 @@
-//! What is agreed and billed: each change is a fact, numbers have no gaps, and what is refused changes nothing.
+//! Tests of billing changes: each one records a fact, numbers have no gaps, and a rejected change has no effect.
 
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{ApiError, Reason, v1};
@@ -6,7 +6,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::*;
 use crate::catalog::FeatureLevel;
 
-/// Through the bytes that are logged. A refusal must leave the state as it was, and a snapshot must say all of it.
+/// Applies an encoded change. Asserts that a rejection leaves the state unchanged and that the state survives a
+/// snapshot.
 fn change(catalog: &mut Catalog, change: Change) -> Reply {
     let before = catalog.clone();
     let reply = reply_from_bytes(&Machine::apply(catalog, &at(5, change).to_bytes()).unwrap()).unwrap();
@@ -15,7 +16,7 @@ fn change(catalog: &mut Catalog, change: Change) -> Reply {
     reply
 }
 
-/// Whether it changed something, or why not.
+/// Applies a billing change and returns whether it changed anything.
 fn bill(catalog: &mut Catalog, what: BillingChange) -> Result<bool, RefusalCode> {
     bill_at(catalog, what, None)
 }
@@ -82,7 +83,7 @@ fn seal(catalog: &mut Catalog, invoices: &[(&str, &str)]) -> Result<bool, Refusa
     )
 }
 
-/// The facts that wait, in a few words each. They are forgotten then.
+/// Returns a short description of each pending fact and marks them all as published.
 fn published(catalog: &mut Catalog) -> Vec<String> {
     let gone = |deleted: bool| if deleted { " deleted" } else { "" };
     let told = catalog.billing().waiting().map(|fact| match fact.fact.as_ref().unwrap() {
@@ -241,7 +242,7 @@ fn streams_and_partitions_stay_within_their_quota() {
     change(&mut catalog, update(settings(2))).unwrap();
     assert_eq!(catalog.partition_count(TenantId::DEFAULT), 5);
 
-    // Above a quota that was lowered, all but growing goes on.
+    // A tenant above a lowered quota can do everything except grow.
     bill(&mut catalog, quota(Some(0), Some(0))).unwrap();
     change(&mut catalog, update(StreamSettings { retention_ms: Some(9), ..settings(2) })).unwrap();
     change(&mut catalog, Change::DeleteStream(one)).unwrap();

@@ -1,4 +1,4 @@
-//! What the catalog can be asked to do.
+//! Commands of the catalog state machine.
 
 use std::fmt;
 
@@ -16,67 +16,65 @@ use super::past::Past;
 use super::rows::{NodeRow, RegionRow, ServiceAccountRow, StreamSettings};
 use super::trim_times::TrimTimes;
 
-/// Names one wish of one caller. A command that is proposed again under it is answered, not repeated.
+/// Idempotency key of a command. A command proposed again with the same id gets the recorded reply and is not applied
+/// twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RequestId(pub Uuid);
 
 impl RequestId {
-    /// A new one.
     pub fn random() -> Self {
         Self(Uuid::new_v4())
     }
 }
 
-/// A change, with all that it depends on besides the state.
+/// A change together with the request id and time that are needed to apply it deterministically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    /// Which wish it is.
     pub request: RequestId,
-    /// The proposer's clock.
+    /// Time of the proposal, by the proposer's clock.
     pub at: Timestamp,
-    /// What to do.
     pub change: Change,
 }
 
 impl Command {
-    /// A new wish.
+    /// Creates a command with a random request id.
     pub fn new(at: Timestamp, change: Change) -> Self {
         Self { request: RequestId::random(), at, change }
     }
 }
 
-/// What to do.
+/// A change to the catalog.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// Found the cluster: the first command, and only that.
+    /// Bootstraps the cluster. Valid only as the first command.
     Genesis(Genesis),
-    /// Make a stream. Again with the same settings: the existing one is answered.
+    /// Creates a stream, or returns the existing one if it has the same settings.
     CreateStream(CreateStream),
-    /// Change a stream's settings.
+    /// Changes a stream's settings.
     UpdateStream(UpdateStream),
-    /// Drop a stream. Its id is never given again.
+    /// Deletes a stream. Its id is never reused.
     DeleteStream(StreamId),
-    /// Keep nothing of a stream that is before a cursor, in any region.
+    /// Deletes a stream's events before the cursor, in all regions.
     TrimStream(Cursor),
-    /// Record when the newest events were stored that a trim is about to drop.
+    /// Records when the newest events that a trim is about to delete were stored.
     NoteTrimTimes(TrimTimes),
     /// Store or delete the settings of a share group.
     PutShareGroup(v1::CatalogShareGroup),
-    /// Add a node, or change a known node's addresses and feature level.
+    /// Adds a node, or updates a known node's addresses and feature level.
     RegisterNode(NodeRow),
-    /// Forget a node that no shard needs any more. Its id and its disk are refused for ever.
+    /// Removes a node that no shard needs any more. Its id and disk are rejected permanently.
     RemoveNode(NodeId),
-    /// Have a region that lost a majority of its disks go on under its next incarnation.
+    /// Starts the next incarnation of a region that lost a majority of its disks.
     RestoreRegion(RestoreRegion),
-    /// Say of a deletion who has heard of it, or what is decided of events that came after it.
+    /// Records which nodes have seen a stream deletion, and which events published after it are resolved.
     SettleDeletion(SettleDeletion),
-    /// Change who may do what.
+    /// Changes tenants or access control.
     ChangeAccess(AccessChange),
-    /// Keep the audit stream.
+    /// Creates the audit stream or updates its pending events.
     Audit(AuditChange),
-    /// Change what is agreed with those who use the cluster, or bill them.
+    /// Changes billing terms, or issues invoices.
     Billing(Box<v1::CatalogBilling>),
-    /// Allow the commands of the next feature level.
+    /// Enables the commands of the next feature level.
     RaiseFeatureLevel(u32),
 }
 
@@ -90,104 +88,92 @@ impl Change {
     }
 }
 
-/// What to change of who may do what. The same again is no error, nor is taking away what is not there.
+/// A change to tenants or access control. Repeating a change, or deleting something that does not exist, is not an
+/// error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessChange {
-    /// Make a tenant.
     CreateTenant(TenantName),
-    /// Drop a tenant without streams, and the grants within it.
+    /// Deletes a tenant that has no streams, and the grants within it.
     DeleteTenant(TenantName),
-    /// Make a service account, or change its description.
+    /// Creates a service account, or changes its description.
     CreateServiceAccount(ServiceAccountRow),
-    /// Drop one, its keys and its grants.
+    /// Deletes a service account with its keys and grants.
     DeleteServiceAccount(PrincipalName),
-    /// Let a key speak for a principal.
     CreateApiKey(StoredKey),
-    /// Have it speak for nobody.
     RevokeApiKey(KeyId),
-    /// Give a principal a role.
     CreateGrant(Grant),
-    /// Take it away.
     DeleteGrant(Grant),
-    /// Note that keys were seen.
+    /// Updates the last-used time of these API keys.
     NoteKeysUsed(Vec<KeyId>),
-    /// Set or clear a principal's home tenant. An automatic one never replaces another.
+    /// Sets or clears a principal's home tenant. An automatic home tenant never replaces an existing one.
     SetHomeTenant(PrincipalName, Option<HomeTenant>),
-    /// Remove a service account's description.
+    /// Clears a service account's description.
     ClearDescription(PrincipalName),
 }
 
-/// What is said of the audit stream.
+/// A change to the audit stream or its pending events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuditChange {
-    /// Make it, where it is not there.
+    /// Creates the audit stream if it does not exist.
     Open,
-    /// Keep an event that its region cannot publish now.
+    /// Buffers an event that its region cannot publish now.
     Keep(Bytes),
-    /// Forget those of these numbers: they are in the stream.
+    /// Removes the pending events with these numbers, which are now in the stream.
     Published(Vec<u64>),
 }
 
-/// The founding of a cluster.
+/// The command that bootstraps a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Genesis {
-    /// Its name for ever.
+    /// Permanent identity of the cluster.
     pub cluster: ClusterUuid,
-    /// The feature level to begin with, at least 1.
+    /// Initial feature level, at least 1.
     pub feature_level: u32,
-    /// Its regions, in their first incarnations.
+    /// The regions, each at incarnation 1.
     pub regions: Vec<RegionRow>,
-    /// The nodes that found it: the first voters.
+    /// The founders, which are the first voters.
     pub nodes: Vec<NodeRow>,
 }
 
-/// A stream to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreateStream {
-    /// For whom.
     pub tenant: TenantId,
-    /// Under which name.
     pub name: StreamName,
-    /// With which settings.
     pub settings: StreamSettings,
 }
 
-/// A stream to change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpdateStream {
-    /// Which.
     pub id: StreamId,
-    /// The settings as they shall be, all of them.
+    /// The complete new settings.
     pub settings: StreamSettings,
-    /// Refused where the stream's version is another; `None`: any.
+    /// The update is rejected unless the stream has this version. `None` skips the check.
     pub expected_version: Option<u64>,
 }
 
-/// What is known of a deletion by now.
+/// Progress report on a stream deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettleDeletion {
-    /// Of which stream.
     pub stream: StreamId,
-    /// Nodes that have heard of it, and of whose events nothing is left to decide.
+    /// Nodes that have seen the deletion and have no unresolved events.
     pub heard: Vec<NodeId>,
-    /// Events before this are given up, or were published anew.
+    /// Events before this cursor were discarded or republished.
     pub decided: Option<Cursor>,
 }
 
-/// A region to restore.
+/// The command that restores a region under a new incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoreRegion {
-    /// Which.
     pub region: RegionId,
-    /// Its incarnation now, or the command is refused: two operators restore it once.
+    /// Must match the region's current incarnation, so that concurrent requests restore it only once.
     pub incarnation: Incarnation,
-    /// The nodes that decide in the region, of its placement group, or on one of its shards: a set that has lost its majority.
+    /// The voters that lost their majority: those of the region's placement group or of one of its shards.
     pub voters: Vec<NodeId>,
-    /// The nodes whose disks are lost, or given up. They and their disks are refused for ever.
+    /// Nodes whose disks are lost or abandoned. Their ids and disks are rejected permanently.
     pub lost: Vec<NodeId>,
-    /// What is left of the incarnation that ends, of those before it, and of past ones of other regions. Publishing waits until the
-    /// region has that much of its own again, and those who hold something are in the first sets. Of its own that are not named
-    /// holds what an earlier restore said, or nothing.
+    /// Surviving data of the ending incarnation, of earlier ones, and of other regions' past incarnations. Publishing
+    /// waits until the region has recovered this much of its own data, and nodes that hold some are put in the first
+    /// replica sets. For an unlisted incarnation of this region, the record of an earlier restore applies, if any.
     pub past: Vec<Past>,
 }
 

@@ -1,4 +1,4 @@
-//! Between the catalog's types and the protobuf that is logged, sent and stored.
+//! Converts catalog types to and from their protobuf form in the log, in replies and in snapshots.
 
 use std::sync::Arc;
 
@@ -162,7 +162,8 @@ impl TryFrom<v1::CatalogAudit> for AuditChange {
     }
 }
 
-/// What is left of past incarnations; `recovered` was all that earlier builds said of it, of the incarnation `over`.
+/// Decodes the surviving data of past incarnations. `recovered` is the legacy field, which describes only
+/// `ended_incarnation`.
 fn past(
     region: RegionId,
     over: u16,
@@ -415,7 +416,6 @@ impl From<&Outcome> for v1::CatalogReply {
     }
 }
 
-/// A reply as it is sent.
 pub(super) fn reply_to_wire(reply: &Reply) -> v1::CatalogReply {
     match reply {
         Ok(outcome) => outcome.into(),
@@ -429,7 +429,7 @@ pub(super) fn reply_to_wire(reply: &Reply) -> v1::CatalogReply {
     }
 }
 
-/// The outer error: the bytes are no reply. The inner one: a reply that refuses.
+/// The outer error means that the reply is malformed. The inner error means that the command was rejected.
 pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, Refusal> {
     let stream = |stream: Option<v1::CatalogStream>| -> Result<Arc<StreamRow>, Refusal> {
         Ok(Arc::new(stream.ok_or_else(|| malformed("the reply contains no stream"))?.try_into()?))

@@ -1,8 +1,8 @@
-//! Deletions that some nodes may not have heard of. Whoever has not, being cut off, goes on taking events for the stream: they belong to
-//! no stream that anybody reads, and are kept until somebody decides.
+//! Tracks stream deletions until every node has seen them.
 //!
-//! A deletion is remembered until every node is known to have heard of it, with nothing left to decide: mostly for as long as it
-//! takes to ask them.
+//! A partitioned node keeps accepting events for a deleted stream. These stray events are unreadable, and are retained
+//! until an operator discards or republishes them. A deletion is settled once every node has seen it and no stray
+//! events remain, which usually takes one poll of the nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::rows::{Deletion, StreamRow};
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;
 
-/// Remembers a deletion, which nobody has heard of yet.
+/// Starts tracking a deletion, with every node pending.
 pub(super) fn note_deletion(catalog: &mut Catalog, stream: &Arc<StreamRow>, at: Timestamp) {
     if !catalog.has_level(FeatureLevel::Deletions) {
         return;
@@ -27,7 +27,7 @@ pub(super) fn note_deletion(catalog: &mut Catalog, stream: &Arc<StreamRow>, at: 
     catalog.deletions.insert_mut(id, Arc::new(deletion));
 }
 
-/// Of a deletion that is settled, or that was never noted, there is nothing to say.
+/// Records progress on a deletion. Does nothing if the deletion is settled or was never tracked.
 pub(super) fn settle_deletion(catalog: &mut Catalog, settle: SettleDeletion) -> Reply {
     let SettleDeletion { stream, heard, decided } = settle;
     if decided.as_ref().is_some_and(|decided| decided.stream != stream) {

@@ -1,9 +1,9 @@
-//! Deletions are remembered until every node has heard of them.
+//! Tests that stream deletions are tracked until every node has seen them.
 
 use super::*;
 use crate::catalog::FeatureLevel;
 
-/// Node 2 of region 2 is cut off when a stream is deleted and created again.
+/// Node 2 of region 2 is partitioned while a stream is deleted and recreated.
 #[test]
 fn a_deletion_is_remembered_until_every_node_has_heard_of_it() {
     let mut catalog = founded();
@@ -27,7 +27,7 @@ fn a_deletion_is_remembered_until_every_node_has_heard_of_it() {
     let deletion = catalog.deletion(StreamId(1)).unwrap();
     assert_eq!((deletion.at, deletion.unheard.len()), (Timestamp(6), 2), "nobody has said anything");
 
-    // Region 1 has heard, and had nothing of region 2 beyond offset 30.
+    // Region 1 has seen the deletion, and had region 2's events only up to offset 30.
     settle(&mut catalog, &[1], &[(1, 50), (2, 30)]);
     let deletion = catalog.deletion(StreamId(1)).unwrap();
     assert_eq!(deletion.strays_from(lane(1, 0)), None, "it takes nothing any more");

@@ -1,4 +1,4 @@
-//! Fields of the catalog's messages that may be out of range or no such thing.
+//! Validates and parses fields of the catalog's protobuf messages.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,12 @@ use uuid::Uuid;
 
 use super::refusal::{Refusal, RefusalCode, malformed};
 
-/// The most labels of a row, and the longest key and value in bytes: it is in memory on every node.
+/// Labels are limited in number and size, because every node holds them in memory.
 const LABELS: usize = 64;
 const LABEL_KEY_BYTES: usize = 63;
 const LABEL_VALUE_BYTES: usize = 256;
 
-/// `whose`: as "a stream".
+/// Checks the label limits. `subject` names the owner in errors, such as "a stream".
 pub(super) fn check_labels(whose: &str, labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
     if labels.len() > LABELS {
         return Err(malformed(format!(
@@ -32,10 +32,10 @@ pub(super) fn check_labels(whose: &str, labels: &BTreeMap<String, String>) -> Re
     Ok(())
 }
 
-/// Checks the name of what is named as tenants are. `what`: as "a budget".
+/// Checks `name` against the rules for tenant names. `subject` names the object in errors, such as "a budget".
 ///
 /// # Errors
-/// [`Refusal`] says what is wrong with it.
+/// [`CatalogError`] if the name is invalid.
 pub fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
     let bad = |error| {
         Refusal::new(

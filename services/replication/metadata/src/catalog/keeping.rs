@@ -1,6 +1,6 @@
-//! What a region keeps of a stream: by its settings, by where somebody trimmed it, and by whether it is there at all.
+//! Computes which events of a stream a region retains, from the stream's settings, trims and deletion.
 //!
-//! Flows in: a stream and a region. Flows out: what that region may drop. Must never let go of what people still decide about.
+//! Stray events that still await an operator's decision are never deleted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,31 +14,32 @@ use super::state::Catalog;
 use super::trim_times::TrimTimes;
 use crate::catalog::FeatureLevel;
 
-/// What a region keeps of a stream. An event goes once any of these lets it go.
+/// A stream's retention in one region. An event is deleted as soon as any field allows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Keeping {
-    /// How long events are kept, from when the bus received them; `None`: for ever.
+    /// How long events are retained after they were received. `None` if unlimited.
     pub age: Option<Duration>,
-    /// How many payload bytes of each lane are kept; `None`: all.
+    /// Payload bytes retained per lane. `None` if unlimited.
     pub bytes: Option<u64>,
-    /// Events before this are not kept. It may be behind a lane's end.
+    /// Events before this cursor are deleted. It may point past the end of a lane.
     pub trimmed: Option<Cursor>,
-    /// The stream was deleted for good: nothing of it is kept.
+    /// Whether the stream is permanently deleted, so that nothing is retained.
     pub deleted: bool,
 }
 
 impl Catalog {
-    /// Whether nothing was trimmed since an earlier state.
+    /// Whether no stream was trimmed since `previous`.
     pub fn has_trims_of(&self, before: &Self) -> bool {
         self.trimmed.ptr_eq(&before.trimmed)
     }
 
-    /// The offset before which somebody has trimmed a lane. Retention may have dropped more.
+    /// Returns the offset that a lane was trimmed to. Retention may have deleted more.
     pub fn trimmed_before(&self, lane: Lane) -> Offset {
         self.trimmed.get(&lane.stream).map_or(Offset::ZERO, |before| before.next(lane.origin, lane.partition))
     }
 
-    /// What a region keeps of a stream. Of one that this copy of the catalog does not know yet: everything.
+    /// Returns a stream's retention in `region`. A stream that this catalog replica does not know yet is retained in
+    /// full.
     pub fn keeping(&self, stream: StreamId, region: RegionId) -> Keeping {
         if !self.has_level(FeatureLevel::Retention) {
             return Keeping::default();
@@ -55,7 +56,7 @@ impl Catalog {
         }
     }
 
-    /// Behind all of a deleted stream that nobody has to decide about.
+    /// Returns the cursor before which a deleted stream has no unresolved stray events.
     fn before_strays(&self, deletion: &Deletion) -> Cursor {
         let stream = deletion.stream.id;
         let origins = self.regions().flat_map(|region| region.origins());
@@ -69,7 +70,7 @@ impl Catalog {
         before
     }
 
-    /// The hlc of a lane's newest trimmed event, if its trim left older events in another lane.
+    /// The HLC of a lane's newest trimmed event, if the trim left older events in another lane.
     pub fn trim_time(&self, lane: Lane) -> Option<Hlc> {
         self.trim_times.get(&lane.stream)?.lanes.get(&lane).copied()
     }
@@ -84,7 +85,7 @@ impl Catalog {
         Ok(Outcome::StreamTrimmed(stream))
     }
 
-    /// What is trimmed already stays so.
+    /// Advances a stream's trim cursor. The cursor never moves back.
     pub(super) fn trim_stream(&mut self, before: &Cursor) -> Reply {
         let stream = self.known_stream(before.stream)?;
         let mut trimmed = self

@@ -1,4 +1,4 @@
-//! What regions keep of a stream, and that nothing goes that somebody still decides about.
+//! Tests of per-region retention, trims, and the retention of stray events.
 
 use super::*;
 use crate::catalog::FeatureLevel;
@@ -82,7 +82,7 @@ fn a_trim_holds_in_every_region_and_is_not_taken_back() {
     assert!(catalog.trimmed.is_empty());
 }
 
-/// Node 2 of region 2 is cut off when the stream is deleted.
+/// Node 2 of region 2 is partitioned when the stream is deleted.
 #[test]
 fn of_a_deleted_stream_only_that_is_kept_which_somebody_decides_about() {
     let mut catalog = founded();

@@ -1,4 +1,4 @@
-//! The catalog as a machine of a Raft group: protobuf in, protobuf out.
+//! Implements [`StateMachine`] for the catalog, with commands and replies encoded as protobuf.
 
 use bytes::Bytes;
 use meridian_types::{ClusterUuid, DiskUuid, NodeId, Timestamp};
@@ -14,13 +14,13 @@ use super::{BILLING_COMMAND_BYTES, MAX_FEATURE_LEVEL};
 use crate::machine::{COMMAND_BYTES, Machine, Unsupported};
 
 impl Command {
-    /// As it is logged.
+    /// Encodes the command for the Raft log.
     pub fn to_bytes(&self) -> Bytes {
         v1::CatalogCommand::from(self).encode_to_vec().into()
     }
 }
 
-/// Reads a reply of [`Machine::apply`].
+/// Decodes a reply of [`StateMachine::apply`].
 pub(crate) fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, Unsupported> {
     let wire = v1::CatalogReply::decode(bytes)
         .map_err(|e| Unsupported(format!("cannot decode the catalog leader's reply: {e}")))?;
@@ -39,7 +39,7 @@ fn decode(command: &[u8]) -> Result<v1::CatalogCommand, Unsupported> {
         change => change.is_some(),
     };
     if !is_known {
-        // A newer build's command reads as none. It was let in by the feature level, so this node is too old.
+        // A command from a newer build decodes as `None`. The feature level allowed it, so this node is too old.
         return Err(Unsupported("unknown catalog command; upgrade this node".into()));
     }
     Ok(command)

@@ -1,4 +1,4 @@
-//! The beginning of metering, the stream of usage, and the facts of tenants and streams that go there.
+//! Starts metering, creates the usage stream, and records tenant and stream facts for it.
 
 use std::sync::Arc;
 
@@ -14,13 +14,13 @@ use super::refusal::{Refusal, malformed};
 use super::rows::{StreamRow, StreamSettings, TenantRow};
 use super::state::Catalog;
 
-/// How long a window is unless somebody says otherwise, and at most.
+/// The default and maximum length of a usage window.
 pub const HOUR_MS: u64 = 3_600_000;
 
-/// The largest event of the stream of usage: what one command brings, and what is put around it.
+/// Size limit of a usage stream event: one billing command plus its envelope.
 const EVENT_BYTES: usize = BILLING_COMMAND_BYTES + 1024 * 1024;
 
-/// False: it had begun.
+/// Returns false if metering had already started.
 pub(super) fn start_metering(catalog: &mut Catalog, window_ms: u64, at: Timestamp) -> Result<bool, Refusal> {
     let window = MeteringWindow::from_millis(window_ms)
         .map_err(|expected| malformed(format!("invalid usage window of {window_ms} ms: {expected}")))?;
@@ -54,14 +54,14 @@ pub(super) fn start_metering(catalog: &mut Catalog, window_ms: u64, at: Timestam
     Ok(true)
 }
 
-/// What becomes of a tenant or a stream.
+/// Whether a fact reports the creation or the deletion of a tenant or stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Life {
     Begins,
     Ends,
 }
 
-/// The cluster's own tenant is never metered, so no fact names it.
+/// The system tenant is never metered, so no fact refers to it.
 impl Billing {
     pub(super) fn note_tenant(&mut self, tenant: &TenantRow, life: Life, at: Timestamp) {
         if tenant.id != TenantId::SYSTEM {

@@ -1,8 +1,8 @@
-//! The catalog's machine: regions, nodes, tenants, streams, who may do what, and what is agreed for bills.
+//! The catalog state machine: regions, nodes, tenants, streams, access control and billing terms.
 //!
-//! Flows in: commands, in the order that Raft gives them. Flows out: a reply for each, and the state to read. Must never
-//! do I/O, read a clock or draw a random number: time and request ids are fields of the commands. Maps are persistent
-//! (shared between versions), so that a reader keeps its version while the next is made, however many streams there are.
+//! It applies commands in Raft order and returns a reply for each. It must not do I/O, read a clock or use randomness,
+//! so times and request ids are fields of the commands. The maps are persistent, so a reader can keep its version
+//! cheaply while the next one is built.
 
 mod access;
 mod access_changes;
@@ -62,5 +62,5 @@ pub use share_groups::ShareGroups;
 pub use state::Catalog;
 pub use trim_times::TrimTimes;
 
-/// The largest command of billing, in bytes: an invoice for thousands of tenants is one.
+/// Size limit of a billing command. An invoice for thousands of tenants must fit in one command.
 pub const BILLING_COMMAND_BYTES: usize = 4 * 1024 * 1024;

@@ -1,11 +1,11 @@
-//! What people call the writers of logs. Placement and shards know them by numbers alone.
+//! Display names for origins and shards, which placement and shards know only by id.
 
 use meridian_types::{Origin, ShardId, writer_name};
 
 use super::state::Catalog;
 
 impl Catalog {
-    /// A writer: `us`, or `us@1` for an incarnation that is over; by numbers where its region is not known here.
+    /// Formats an origin as `us`, or as `us@1` for a past incarnation. Falls back to ids if the region is unknown.
     pub fn origin_name(&self, origin: Origin) -> String {
         match self.region(origin.region) {
             Some(row) => writer_name(row.name.as_str(), origin.incarnation, row.incarnation),
@@ -13,12 +13,12 @@ impl Catalog {
         }
     }
 
-    /// A shard: `us/3`.
+    /// Formats a shard, such as `us/3`.
     pub fn shard_name(&self, shard: ShardId) -> String {
         format!("{}/{}", self.origin_name(shard.origin), shard.no)
     }
 
-    /// Text that names writers and their shards by numbers, with their names.
+    /// Replaces the origin and shard ids in `text` with their display names.
     pub fn with_names(&self, text: &str) -> String {
         let is_between = |letter: char| !letter.is_ascii_alphanumeric() && letter != '.';
         let mut named = String::with_capacity(text.len());

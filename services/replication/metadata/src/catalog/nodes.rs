@@ -1,4 +1,4 @@
-//! Nodes that come, move to other addresses, and go.
+//! Registers, updates and removes nodes in the catalog.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;
 
-/// The longest address in bytes: a DNS name, a scheme and a port.
+/// Long enough for a scheme, a DNS name and a port.
 const ADDRESS_BYTES: usize = 300;
 
 impl Catalog {
@@ -93,7 +93,7 @@ impl Catalog {
         }
     }
 
-    /// In whose place the node came: once said, it stays.
+    /// Validates and returns the node that `node` replaces. Once recorded, it cannot change.
     fn check_replaced(&self, node: &NodeRow, known: Option<NodeId>) -> Result<Option<NodeId>, Refusal> {
         let Some(old) = node.replaces.filter(|old| known != Some(*old)) else { return Ok(known) };
         if let Some(known) = known {
@@ -127,9 +127,10 @@ impl Catalog {
         Ok(Some(old))
     }
 
-    /// Two nodes under one address would answer for each other. A node that is being replaced has given up its addresses.
+    /// Rejects an address that another node uses, unless that node is being replaced. Two nodes at one address would
+    /// receive each other's requests.
     fn check_addresses(&self, node: &NodeRow) -> Result<(), Refusal> {
-        // Builds that know no higher level apply what is below it without this check.
+        // Older builds apply commands below this level without the check, and the result must match.
         if !self.has_level(FeatureLevel::NodeChanges) {
             return Ok(());
         }
@@ -181,7 +182,7 @@ impl Catalog {
         }
         self.nodes.remove_mut(&id);
         self.removed.insert_mut(id, node.disk);
-        // What it alone held of the past is given up, and waited for no more.
+        // Past-incarnation data that only this node held is abandoned, so recovery stops waiting for it.
         if let Some(region) =
             self.region(node.region).filter(|row| row.past.iter().any(|past| past.held.contains_key(&id)))
         {

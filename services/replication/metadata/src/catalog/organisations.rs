@@ -15,17 +15,18 @@ use super::metering::{HOUR_MS, start_metering};
 use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::state::Catalog;
 
-/// The most of each that an organisation has: it is in memory on every node, and its invoice is one command.
+/// An organisation's size is limited, because every node holds it in memory and its invoice must fit in one command.
 const TENANTS: usize = 5000;
 const OWNERS: usize = 100;
 const DISPLAY_NAME_BYTES: usize = 256;
-/// Of the names and labels of its tenants, each with those of the organisation, as an invoice has them.
+/// Limit on the total size of the tenants' names and labels. The organisation's labels count once per tenant, as on an
+/// invoice.
 const TENANTS_BYTES: usize = 1024 * 1024;
 
-/// What can be said of an organisation without the catalog: its name, and that nothing of it is too much.
+/// Validates an organisation's name and size limits, which needs no catalog state.
 ///
 /// # Errors
-/// [`Refusal`] says what is wrong.
+/// [`CatalogError`] if the organisation is invalid.
 pub fn check_organisation(organisation: &v1::Organisation) -> Result<(), Refusal> {
     let v1::Organisation { name, display_name, owners, labels, tenants, .. } = organisation;
     check_name("an organisation", name)?;
@@ -94,7 +95,7 @@ pub(super) fn put_organisation(
     Ok(true)
 }
 
-/// Puts its tenants in order, and gives them their numbers.
+/// Sorts the organisation's tenants by name and fills in their ids.
 fn find_tenants(catalog: &Catalog, organisation: &mut v1::Organisation) -> Result<(), Refusal> {
     organisation.tenants.sort_by(|one, other| one.name.cmp(&other.name));
     if let Some(twice) = organisation.tenants.windows(2).find(|two| two[0].name == two[1].name) {
@@ -114,17 +115,17 @@ fn find_tenants(catalog: &Catalog, organisation: &mut v1::Organisation) -> Resul
     Ok(())
 }
 
-/// A tenant that is there, and is not the cluster's own.
+/// Returns the id of an existing tenant other than the system tenant.
 pub(super) fn metered_tenant(catalog: &Catalog, name: &str) -> Result<TenantId, Refusal> {
     let name = TenantName::new(name).map_err(|error| bad_name(&error))?;
     if name.is_system() { Err(own_tenant()) } else { catalog.known_tenant(&name) }
 }
 
 impl Billing {
-    /// An organisation that is there.
+    /// Looks up an organisation by name.
     ///
     /// # Errors
-    /// [`Refusal`] says how to list those that are.
+    /// [`CatalogError`] if the name is invalid or the organisation does not exist.
     pub fn known_organisation(&self, name: &str) -> Result<&OrganisationRow, Refusal> {
         check_name("an organisation", name)?;
         self.organisation(name).ok_or_else(|| {
@@ -173,7 +174,7 @@ impl Billing {
         Ok(true)
     }
 
-    /// Has an organisation be so from now on, in its next version.
+    /// Stores `organisation` as its next version.
     fn revise(&mut self, row: OrganisationRow, mut organisation: v1::Organisation, at: Timestamp) {
         organisation.version += 1;
         self.note_terms(Fact::Organisation(organisation.clone()), at);
@@ -201,7 +202,7 @@ impl Billing {
         self.organisations.remove_mut(name)
     }
 
-    /// A tenant that is deleted leaves its organisation.
+    /// Removes a deleted tenant from its organisation.
     pub(super) fn forget_member(&mut self, tenant: TenantId, at: Timestamp) {
         if let Some(row) = self.organisation_of(tenant).cloned() {
             let mut organisation = v1::Organisation::clone(&row.organisation);
@@ -210,7 +211,7 @@ impl Billing {
         }
     }
 
-    /// An account that is deleted owns nothing: another of its name begins without, as with grants.
+    /// Removes a deleted account from all owner lists, so that a new account of that name inherits nothing.
     pub(super) fn forget_owner(&mut self, account: &PrincipalName, at: Timestamp) {
         let owned = self.organisations().filter(|row| row.is_owned_by(account));
         for row in owned.cloned().collect::<Vec<_>>() {

@@ -1,4 +1,4 @@
-//! What the catalog has decided that concerns bills, until the stream of usage has it.
+//! Buffers billing facts until they are durable in the usage stream.
 
 use std::sync::Arc;
 
@@ -10,12 +10,13 @@ use rpds::RedBlackTreeMapSync;
 
 use super::refusal::{Refusal, RefusalCode as Code, refuse};
 
-/// Once so many bytes wait, nothing is made that would add to them: they are in memory on every node.
+/// Creations that would add facts are rejected once this many bytes are pending, because every node holds them in
+/// memory.
 const WAITING_BYTES: usize = 64 * 1024 * 1024;
-/// What a fact is taken to need in memory besides its own bytes.
+/// Estimated memory overhead of a fact, on top of its encoded size.
 const FACT_OVERHEAD: usize = 256;
 
-/// Facts, numbered from 1 without gaps.
+/// Pending billing facts, numbered from 1 without gaps.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Outbox {
     waiting: RedBlackTreeMapSync<u64, Arc<v1::BillingFact>>,
@@ -28,23 +29,24 @@ fn size(fact: &v1::BillingFact) -> usize {
 }
 
 impl Outbox {
-    /// From what was stored.
+    /// Rebuilds the outbox from a snapshot.
     pub fn of_rows(last: u64, waiting: Vec<v1::BillingFact>) -> Self {
         let bytes = waiting.iter().map(size).sum();
         Self { waiting: waiting.into_iter().map(|fact| (fact.number, Arc::new(fact))).collect(), last, bytes }
     }
 
-    /// The number that was given last.
+    /// The last number assigned to a fact.
     pub fn last(&self) -> u64 {
         self.last
     }
 
-    /// The oldest first.
+    /// Iterates over the pending facts, oldest first.
     pub fn waiting(&self) -> impl Iterator<Item = &Arc<v1::BillingFact>> {
         self.waiting.values()
     }
 
-    /// Deletions do not ask: they may be what makes room on a disk, and are no more than the things that there are.
+    /// Fails if the outbox is full. Deletions skip this check: they may be needed to free disk space, and are bounded
+    /// by the number of existing objects.
     pub fn check_room(&self) -> Result<(), Refusal> {
         if self.bytes < WAITING_BYTES {
             return Ok(());
@@ -57,7 +59,7 @@ impl Outbox {
         Err(refuse(Code::FactsFull, message))
     }
 
-    /// Gives a fact the next number.
+    /// Appends a fact with the next number.
     pub fn put(&mut self, fact: Fact, at: Timestamp) {
         self.last += 1;
         let fact = v1::BillingFact { number: self.last, at_ms: at.0, fact: Some(fact) };
@@ -65,7 +67,7 @@ impl Outbox {
         self.waiting.insert_mut(self.last, Arc::new(fact));
     }
 
-    /// Forgets the facts up to a number. False: none of them waited.
+    /// Removes the facts numbered up to and including `through`. Returns false if there were none.
     pub fn forget(&mut self, through: u64) -> bool {
         let before = self.waiting.clone();
         for (number, fact) in before.range(..=through) {

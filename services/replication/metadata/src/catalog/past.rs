@@ -1,4 +1,4 @@
-//! What is left of an incarnation that is over: how far somebody holds its shards, and who of the region that is restored does.
+//! Describes the surviving data of an ended incarnation: how much of each shard remains, and on which nodes.
 
 use std::collections::BTreeMap;
 
@@ -8,23 +8,22 @@ use meridian_wire::v1;
 use super::fields::narrow;
 use super::refusal::{Refusal, malformed};
 
-/// How far a node holds shards, by origin and number.
+/// A node's applied seq for each shard, keyed by origin and shard number.
 pub type Holdings = BTreeMap<(Origin, u32), Seq>;
 
-/// What those who were asked before a restore said of a past incarnation, of this region or another.
+/// The surviving data of a past incarnation of any region, as nodes reported it before a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Past {
-    /// Which.
     pub origin: Origin,
-    /// By shard number: how far a node of another region holds it.
+    /// Highest seq held in another region, indexed by shard number.
     pub elsewhere: Vec<Seq>,
-    /// By node of the region that is restored, and shard number: how far that node holds it. Those that were removed since hold nothing.
+    /// Seqs held by each node of the restored region, indexed by shard number. Nodes removed since then are left out.
     pub held: BTreeMap<NodeId, Vec<Seq>>,
 }
 
 impl Past {
-    /// What is left, where so many shards were and each node said how far it had applied them: what is applied was committed, in every
-    /// copy. `said`: the node, whether it stays in the region that is restored, and what it holds, by origin and shard number.
+    /// Builds the record from the nodes' applied seqs; an applied entry is always committed. Each report gives the
+    /// node, whether it stays in the restored region, and its shard positions.
     pub fn of(origin: Origin, shards: u16, said: &[(NodeId, bool, Holdings)]) -> Self {
         let mut past =
             Self { origin, elsewhere: vec![Seq::ZERO; usize::from(shards)], held: BTreeMap::new() };
@@ -42,7 +41,7 @@ impl Past {
         past
     }
 
-    /// Keeps what was known before of nodes that stay: whoever did not answer this time, or not of this, holds it still.
+    /// Merges in earlier records of the nodes. A node that did not report this time still holds its data.
     pub(super) fn keep(&mut self, before: &Self) {
         for (node, held) in &before.held {
             let now = self.held.entry(*node).or_insert_with(|| held.clone());
@@ -52,7 +51,7 @@ impl Past {
         }
     }
 
-    /// Adds what was said elsewhere of the same incarnation: whoever holds more, holds it.
+    /// Merges another record of the same incarnation, keeping the higher seqs.
     pub fn add(&mut self, said: &Self) {
         self.keep(said);
         let longer = self.elsewhere.len().max(said.elsewhere.len());
@@ -62,14 +61,14 @@ impl Past {
         }
     }
 
-    /// How far somebody holds a shard, in whatever region; none: there is no such shard.
+    /// Returns the highest seq of a shard in any region. `None` if there is no such shard.
     pub fn through(&self, shard: u16) -> Option<Seq> {
         let of = |held: &Vec<Seq>| held.get(usize::from(shard)).copied();
         of(&self.elsewhere).map(|seq| self.held.values().filter_map(of).fold(seq, Seq::max))
     }
 }
 
-/// What each lacks is written, for that is little: an entry has room for some 48 KiB.
+/// Encodes each seq as its distance from the highest, which is small, because a log entry holds only about 48 KiB.
 impl From<&Past> for v1::PastShards {
     fn from(past: &Past) -> Self {
         let through: Vec<u64> = (0..).map_while(|no| past.through(no)).map(|seq| seq.0).collect();
@@ -112,7 +111,7 @@ impl TryFrom<v1::PastShards> for Past {
     }
 }
 
-/// What an earlier build wrote: how far the incarnation before is to be held.
+/// Converts the legacy `recovered` field, which holds the seqs to recover for the previous incarnation.
 pub(super) fn of_recovered(region: RegionId, over: u16, recovered: Vec<u64>) -> Option<Past> {
     let origin = Origin { region, incarnation: Incarnation(over) };
     let elsewhere: Vec<Seq> = recovered.into_iter().map(Seq).collect();

@@ -1,4 +1,4 @@
-//! Quotas as rows, and the two limits that the catalog itself keeps: streams and partitions. Gateways keep the others.
+//! Stores quotas and enforces the limits on streams and partitions. Gateways enforce the other limits.
 
 use std::sync::Arc;
 
@@ -13,20 +13,18 @@ use super::organisations::metered_tenant;
 use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::state::Catalog;
 
-/// Whose a quota is.
+/// The tenant or principal that a quota applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QuotaHolder {
-    /// A tenant's.
     Tenant(TenantName),
-    /// A principal's.
     Principal(PrincipalName),
 }
 
 impl QuotaHolder {
-    /// By the two fields of a message, of which one is empty.
+    /// Parses the tenant and principal fields of a quota message.
     ///
     /// # Errors
-    /// None is, or both are, or the name is none.
+    /// Fails unless exactly one field is set and holds a valid name.
     pub fn named(tenant: &str, name: &str) -> Result<Self, Refusal> {
         match (tenant.is_empty(), name.is_empty()) {
             (false, true) => TenantName::new(tenant).map(Self::Tenant).map_err(|error| bad_name(&error)),
@@ -36,7 +34,7 @@ impl QuotaHolder {
     }
 }
 
-/// Notes that a tenant's stream had so many partitions, and has so many now.
+/// Updates a tenant's total when one of its streams goes from `before` to `after` partitions.
 pub(super) fn count_partitions(catalog: &mut Catalog, tenant: TenantId, before: u32, now: u32) {
     match (catalog.partition_count(tenant) + u64::from(now)).saturating_sub(before.into()) {
         0 => drop(catalog.partitions.remove_mut(&tenant)),
@@ -44,7 +42,7 @@ pub(super) fn count_partitions(catalog: &mut Catalog, tenant: TenantId, before: 
     }
 }
 
-/// Whether a tenant may have so many more. What it has above a quota that was lowered stays.
+/// Checks that a tenant may add this many streams and partitions. Existing usage above a lowered quota is allowed.
 pub(super) fn check_quota(
     catalog: &Catalog,
     tenant: TenantId,
@@ -78,7 +76,7 @@ pub(super) fn put_quota(catalog: &mut Catalog, quota: v1::Quota, at: Timestamp) 
             if catalog.billing.tenant_quota(tenant) == Some(&quota) {
                 return Ok(false);
             }
-            // Only the stream of usage knows these two.
+            // Stored and mirrored bytes are known only from the usage stream.
             if quota.stored_bytes.or(quota.mirrored_bytes).is_some() {
                 start_metering(catalog, HOUR_MS, at)?;
             }

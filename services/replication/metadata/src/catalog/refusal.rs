@@ -1,22 +1,21 @@
-//! Why the catalog changes nothing.
+//! The error for a rejected catalog command.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use meridian_wire::{ApiError, Reason, v1};
 
-/// Why a command changed nothing, for programs.
+/// Machine-readable reason for a rejected command.
 pub type RefusalCode = v1::catalog_refused::Code;
 
-/// Why a command changed nothing.
+/// A rejected command. The catalog is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
-    /// What a program acts on.
     pub code: RefusalCode,
-    /// What a person reads: what is wrong, and what to do.
+    /// Human-readable description of the problem and its remedy.
     pub message: String,
-    /// For programs: the quota, its limit.
+    /// Machine-readable details, such as a quota's name and limit.
     pub details: BTreeMap<String, String>,
 }
 

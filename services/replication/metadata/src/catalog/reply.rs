@@ -1,4 +1,4 @@
-//! What the catalog answers.
+//! Replies of the catalog state machine.
 
 use std::sync::Arc;
 
@@ -7,50 +7,44 @@ use meridian_types::{ClusterUuid, NodeId, StreamId};
 use super::refusal::Refusal;
 use super::rows::{NodeRow, RegionRow, StreamRow};
 
-/// What a command came to.
+/// The result of a command.
 pub type Reply = Result<Outcome, Refusal>;
 
-/// What was done.
+/// The effect of a successful command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The cluster is founded.
     Founded(ClusterUuid),
-    /// The stream is there.
     StreamCreated {
-        /// The stream.
         stream: Arc<StreamRow>,
-        /// False: it was there already, with the same settings.
+        /// False if the stream already existed with the same settings.
         created: bool,
     },
-    /// The stream as it is now.
+    /// Holds the stream after the update.
     StreamUpdated(Arc<StreamRow>),
-    /// The stream as it was.
+    /// Holds the stream as it was before deletion.
     StreamDeleted(Arc<StreamRow>),
-    /// Nothing before the cursor is kept.
     StreamTrimmed(StreamId),
-    /// The node as it is known now.
+    /// Holds the node's current row.
     NodeRegistered(Arc<NodeRow>),
-    /// The node is gone.
     NodeRemoved(NodeId),
-    /// The region as it is from now on.
+    /// Holds the region in its new incarnation.
     RegionRestored(Arc<RegionRow>),
-    /// It is noted.
+    /// Progress on the stream's deletion was recorded.
     DeletionSettled(StreamId),
-    /// Who may do what is as it was asked for. False: it was so already.
+    /// Holds false if the access change was a no-op.
     AccessChanged(bool),
-    /// The audit stream's events are kept or forgotten.
+    /// Pending audit events were added or removed.
     AuditNoted,
     /// The settings of a share group were stored or deleted. False if nothing changed.
     ShareGroupStored(bool),
-    /// What is agreed or billed is as it was asked for.
     BillingChanged {
-        /// False: it was so already.
+        /// False if the change was a no-op.
         changed: bool,
-        /// A catalog shows it from this revision on.
+        /// The first catalog revision that includes the change.
         revision: u64,
-        /// Of a seal or a credit note: the count in the number of the first one. The others follow it.
+        /// Sequence number of the first invoice or credit note issued. Any others follow consecutively.
         first_number: u64,
     },
-    /// The level in force.
+    /// Holds the current feature level.
     FeatureLevelRaised(u32),
 }

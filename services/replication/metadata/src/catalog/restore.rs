@@ -1,4 +1,4 @@
-//! How a region that lost a majority of its disks comes back: as a whole, under a new incarnation.
+//! Restores a region that lost a majority of its disks, by moving the whole region to a new incarnation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,16 +12,17 @@ use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
 
-/// Whether a shard takes publishes: its region holds again what `before` says of the incarnations that ended. Before it does, a
-/// retry of what that had acknowledged would be stored a second time. It has to be here, on the node that takes the publishes: producers
-/// are looked up nowhere else. The driver of placement keeps replicas of a past shard wherever the present one has some.
+/// Whether a shard may accept publishes, because this node has applied the `required` seqs of its past incarnations.
+/// Until then, a retry of an acknowledged event would be stored twice. The data must be on the node that accepts the
+/// publishes, since producers are looked up only there. The placement driver keeps replicas of a past shard wherever
+/// the current shard has them.
 pub fn has_recovered(before: &[(ShardId, Seq)], applied: impl Fn(ShardId) -> Option<Seq>) -> bool {
     before.iter().all(|(before, through)| applied(*before).is_some_and(|applied| applied >= *through))
 }
 
 impl Catalog {
-    /// Every shard that a node keeps which writes as `home`: of each region those of all its incarnations. What a later one of its
-    /// own region has is for the process that serves that.
+    /// Returns the shards stored by a node whose origin is `home`: those of all incarnations of all regions. Later
+    /// incarnations of its own region are left to the process that serves them.
     pub fn shards_for(&self, home: Origin) -> Vec<ShardId> {
         let all = self.regions().flat_map(|region| region.origins().map(move |origin| (region, origin)));
         all.filter(|(_, origin)| !home.is_past(*origin))
@@ -29,8 +30,8 @@ impl Catalog {
             .collect()
     }
 
-    /// What a link from a region carries, and whether it is of the past: what the region writes, and every past incarnation's
-    /// shards, for any region may have most of those.
+    /// Returns the shards that a link from `source` carries, each with whether its incarnation has ended. These are the
+    /// source's current shards and all past shards, because any region may hold the longest copy of a past shard.
     pub fn carried_from(&self, source: RegionId) -> Vec<(ShardId, bool)> {
         let shards = |row: &Arc<RegionRow>| {
             let (row, now) = (row.clone(), row.origin());
@@ -40,8 +41,8 @@ impl Catalog {
         self.regions().flat_map(shards).collect()
     }
 
-    /// The entry that fences what was: the lost disks are refused for ever, the old incarnation writes no more, and the
-    /// nodes that the region still has found its placement anew.
+    /// Fences the old incarnation: the lost disks are rejected permanently, the old incarnation stops writing, and the
+    /// surviving nodes bootstrap a new placement.
     pub(super) fn restore_region(&mut self, restore: RestoreRegion) -> Reply {
         let region = self.region(restore.region).cloned().ok_or_else(|| {
             refuse(Code::RegionNotFound, format!("region {} does not exist", restore.region))
@@ -77,7 +78,8 @@ impl Catalog {
         Ok(Outcome::RegionRestored(row))
     }
 
-    /// What is left of every past incarnation: as the restore says, or else as an earlier one of the same region did.
+    /// Returns the surviving data of each past incarnation, as given by `restore` or else by an earlier restore of the
+    /// region.
     fn past_of(
         &self,
         region: &RegionRow,
@@ -107,7 +109,7 @@ impl Catalog {
         Ok(all.into_values().collect())
     }
 
-    /// Every incarnation that will be over once a region's present one is, and how many shards it has.
+    /// Returns every incarnation that will have ended once `region` is restored, with its shard count.
     pub fn past_after(&self, region: RegionId) -> Vec<(Origin, u16)> {
         let past = |row: &Arc<RegionRow>| {
             let (shards, now) = (row.shards, row.origin());
@@ -117,7 +119,7 @@ impl Catalog {
         self.regions().flat_map(past).collect()
     }
 
-    /// The nodes of a region whose disks are lost or given up: others came in their place, and they are not yet removed.
+    /// Returns the region's nodes that have a replacement but are not removed yet. Their disks are lost or abandoned.
     pub fn replaced(&self, region: &RegionName) -> BTreeSet<NodeId> {
         let Some(region) = self.region_named(region).map(|row| row.id) else { return BTreeSet::new() };
         let rows = || self.nodes().filter(|row| row.region == region);
@@ -133,14 +135,14 @@ impl Catalog {
         rows.map(|row| row.id).filter(|id| !lost.contains(id)).collect()
     }
 
-    /// Who may hold what the region wrote, and must be asked before it is restored: everyone but the lost, and but those that
-    /// came in their place and know of nobody who decides. `strangers`: these.
+    /// Returns the nodes that may hold the region's data and must be queried before a restore. Excludes the lost nodes
+    /// and `new_nodes`, the replacements that know of no voters.
     pub fn may_hold(&self, restore: &RestoreRegion, strangers: &BTreeSet<NodeId>) -> Vec<Arc<NodeRow>> {
         let asked = |row: &&Arc<NodeRow>| !restore.lost.contains(&row.id) && !strangers.contains(&row.id);
         self.nodes().filter(asked).cloned().collect()
     }
 
-    /// Who founds the region's placement anew.
+    /// Checks that the voters have lost their majority, and returns the founders of the new placement.
     fn check_lost(&self, region: &RegionRow, restore: &RestoreRegion) -> Result<Vec<NodeId>, Refusal> {
         let lost: BTreeSet<NodeId> = restore.lost.iter().copied().collect();
         let voted: BTreeSet<NodeId> = restore.voters.iter().copied().collect();

@@ -1,4 +1,4 @@
-//! The rows of the catalog.
+//! Row types stored in the catalog.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,52 +12,50 @@ use meridian_types::{
 use super::past::Past;
 use crate::catalog::FeatureLevel;
 
-/// A failure domain.
+/// A region, which is a failure domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegionRow {
-    /// Its number.
     pub id: RegionId,
-    /// Its name.
     pub name: RegionName,
-    /// The incarnation that writes now.
+    /// The current incarnation.
     pub incarnation: Incarnation,
-    /// How many shards each incarnation has.
+    /// Number of shards in each incarnation.
     pub shards: u16,
-    /// The nodes that found the placement of this incarnation. Empty: those of the genesis.
+    /// The nodes that bootstrap this incarnation's placement. Empty if they are the genesis nodes.
     pub founders: Vec<NodeId>,
-    /// What is left of past incarnations, as the last restore of this region found it.
+    /// Surviving data of past incarnations, as of this region's last restore.
     pub past: Vec<Past>,
 }
 
 impl RegionRow {
-    /// A region as the genesis has it.
+    /// Creates a region at incarnation 1.
     pub const fn first(id: RegionId, name: RegionName, shards: u16) -> RegionRow {
         RegionRow { id, name, incarnation: Incarnation(1), shards, founders: vec![], past: vec![] }
     }
 
-    /// The writer of the region's lanes now.
+    /// The origin of the region's current incarnation.
     pub const fn origin(&self) -> Origin {
         Origin { region: self.id, incarnation: self.incarnation }
     }
 
-    /// Every writer that the region has had, the present one last. Each has as many shards as the others, so a partition
-    /// keeps its shard's number.
+    /// Iterates over the region's origins, oldest first. All have the same shard count, so a partition keeps its shard
+    /// number.
     pub fn origins(&self) -> impl Iterator<Item = Origin> + use<> {
         let region = self.id;
         (1..=self.incarnation.0).map(move |no| Origin { region, incarnation: Incarnation(no) })
     }
 
-    /// The same shard of each incarnation before, and how far this region is to hold that again before it takes publishes; none:
-    /// it waits for nothing.
+    /// Returns the same shard of each earlier incarnation, with the seq that this region must recover before it accepts
+    /// publishes. Empty if there is nothing to wait for.
     pub fn held_before(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
-        // Also where the region is restored again, and whoever asks has not heard of it yet.
+        // This also holds if the region was restored again and the caller does not know yet.
         let own = self.past.iter().filter(|past| past.origin.is_past(shard.origin));
         let through =
             |past: &Past| Some((ShardId { origin: past.origin, ..shard }, past.through(shard.no.0)?));
         own.filter_map(through).collect()
     }
 
-    /// Who of this region held something of a past shard when it was restored, and how far.
+    /// Returns, for each past shard, the nodes of this region that held some of it at the restore, and their seqs.
     pub fn holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
         let mut holders: BTreeMap<ShardId, BTreeMap<NodeId, Seq>> = BTreeMap::new();
         for past in &self.past {
@@ -71,30 +69,28 @@ impl RegionRow {
         holders
     }
 
-    /// The shards of a writer of this region.
+    /// Iterates over the shards of one of this region's origins.
     pub fn shards_of(&self, origin: Origin) -> impl Iterator<Item = ShardId> + use<> {
         (0..self.shards).map(move |no| ShardId { origin, no: ShardNo(no) })
     }
 }
 
-/// A process with a disk.
+/// A node: a server process and its disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeRow {
-    /// Its number.
     pub id: NodeId,
-    /// Where it is.
     pub region: RegionId,
-    /// The disk that makes it this node: with another it would be another node.
+    /// The disk is part of the node's identity. A node with a new disk needs a new id.
     pub disk: DiskUuid,
-    /// `host:port` of its peer listener.
+    /// `host:port` of the peer listener.
     pub peer_address: String,
-    /// What clients dial.
+    /// The address that clients connect to.
     pub client_address: String,
-    /// The highest feature level that its software knows.
+    /// The highest feature level that the node's build supports.
     pub max_feature_level: u32,
-    /// It came after the genesis. The machine says so, whatever a command says.
+    /// Set by the state machine. The value in a command is ignored.
     pub added: bool,
-    /// The node whose disk is lost, or given up, and in whose place this one came.
+    /// The node that this one replaces, whose disk is lost or abandoned.
     pub replaces: Option<NodeId>,
 }
 
@@ -105,61 +101,57 @@ impl NodeRow {
     }
 }
 
-/// A tenant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TenantRow {
-    /// Its number.
     pub id: TenantId,
-    /// Its name.
     pub name: TenantName,
 }
 
-/// A program that calls.
+/// The identity of an application.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceAccountRow {
-    /// `service:NAME`.
+    /// Has the form `service:NAME`.
     pub name: PrincipalName,
-    /// What it is for.
     pub description: String,
-    /// By the clock of the node that proposed it.
+    /// Creation time, by the proposer's clock.
     pub created_at: Timestamp,
 }
 
-/// What a stream's owner chooses.
+/// User-configurable settings of a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamSettings {
-    /// 1 to [`meridian_types::limits::PARTITIONS`]; may only grow.
+    /// From 1 to [`meridian_types::limits::PARTITIONS`]. Can only increase.
     pub partitions: u32,
-    /// How long events are kept; `None`: for ever.
+    /// How long events are retained. `None` if unlimited.
     pub retention_ms: Option<u64>,
-    /// How many bytes of a lane are kept; `None`: all.
+    /// Bytes retained per lane. `None` if unlimited.
     pub retention_bytes: Option<u64>,
-    /// The owner's notes.
+    /// User-defined labels.
     pub labels: BTreeMap<String, String>,
-    /// Regions that keep something else.
+    /// Per-region overrides of the retention.
     pub region_retention: BTreeMap<RegionName, RegionRetention>,
-    /// Publishes are acknowledged once so many regions have them, whatever less they ask for; 0: as they ask.
+    /// Minimum number of regions that must store an event before it is acknowledged, even if the publisher asks for
+    /// fewer. 0 leaves it to the publisher.
     pub min_regions: u32,
-    /// Whether the catalog refuses to delete the stream.
+    /// Whether the catalog rejects deleting the stream.
     pub deletion_protection: bool,
 }
 
-/// What one region keeps. `None`: as the others do; [`u64::MAX`]: for ever, or all.
+/// Retention override for one region. `None` inherits the stream's setting, and [`u64::MAX`] means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RegionRetention {
-    /// How long events are kept there.
     pub retention_ms: Option<u64>,
-    /// How many bytes of a lane are kept there.
+    /// Bytes retained per lane in this region.
     pub retention_bytes: Option<u64>,
 }
 
 impl StreamSettings {
-    /// Whether any region may drop events by them.
+    /// Whether these settings let any region delete events.
     pub fn have_retention(&self) -> bool {
         self.retention_ms.is_some() || self.retention_bytes.is_some() || !self.region_retention.is_empty()
     }
 
-    /// The feature level from which on every node can act on them.
+    /// The feature level that these settings need.
     pub fn level(&self) -> FeatureLevel {
         match self {
             Self { deletion_protection: true, .. } => FeatureLevel::V0_3,
@@ -169,14 +161,14 @@ impl StreamSettings {
         }
     }
 
-    /// For how many milliseconds a region keeps events, and how many bytes of a lane. `None`: for ever, and all.
+    /// Returns the retention in `region`, as milliseconds and bytes per lane. `None` means unlimited.
     pub fn retention_in(&self, region: &RegionName) -> (Option<u64>, Option<u64>) {
         let own = self.region_retention.get(region).copied().unwrap_or_default();
         let bound = |own: Option<u64>, all: Option<u64>| own.or(all).filter(|bound| *bound < u64::MAX);
         (bound(own.retention_ms, self.retention_ms), bound(own.retention_bytes, self.retention_bytes))
     }
 
-    /// What of these is unlike `wanted`, for people: `partitions 3, not 4`. Empty: nothing is.
+    /// Describes how these settings differ from `requested`, such as `partitions 3, not 4`. Empty if they are equal.
     pub(super) fn unlike(&self, wanted: &Self) -> String {
         let mut all = Vec::new();
         let mut compare = |what: &str, own: String, wanted: String| {
@@ -206,46 +198,43 @@ impl StreamSettings {
     }
 }
 
-/// A stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamRow {
-    /// Its number, never given again.
+    /// Stream ids are never reused.
     pub id: StreamId,
-    /// Whose it is.
     pub tenant: TenantId,
-    /// Its name, unique in its tenant.
+    /// Unique within the tenant.
     pub name: StreamName,
-    /// What its owner chose.
     pub settings: StreamSettings,
-    /// By the clock of the node that proposed it.
+    /// Creation time, by the proposer's clock.
     pub created_at: Timestamp,
-    /// From 1, rising with each update.
+    /// Starts at 1 and increases with each update.
     pub version: u64,
-    /// How many partitions it had before it grew, the last times, rising: where a retry's original may be.
+    /// The most recent earlier partition counts, in ascending order. Used to find the partition of a retry's original.
     pub grown_from: Vec<u32>,
 }
 
-/// A stream that was deleted, and who may not know it.
+/// A deleted stream, and the nodes that may not have seen the deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deletion {
-    /// The stream as it was.
+    /// The stream as it was before deletion.
     pub stream: Arc<StreamRow>,
-    /// When, by the clock of the node that proposed it.
+    /// Deletion time, by the proposer's clock.
     pub at: Timestamp,
-    /// Nodes that may have taken events for it since, and their regions.
+    /// Nodes that may have accepted events for the stream since its deletion, with their regions.
     pub unheard: BTreeMap<NodeId, RegionId>,
-    /// Where, in the lanes of those regions, what is to be decided begins.
+    /// Start of the unresolved events in the lanes of the pending nodes' regions.
     pub decided: Cursor,
 }
 
 impl Deletion {
-    /// Whether a lane may hold events that came after the deletion: those from this offset on.
+    /// Returns the offset from which `lane` may hold events published after the deletion. `None` if it holds none.
     pub fn strays_from(&self, lane: Lane) -> Option<Offset> {
         let is_of = lane.stream == self.stream.id && self.may_hold(lane.origin.region);
         is_of.then(|| self.decided.next(lane.origin, lane.partition))
     }
 
-    /// Whether a region may hold such events.
+    /// Whether `region` may hold events published after the deletion.
     pub fn may_hold(&self, region: RegionId) -> bool {
         self.unheard.values().any(|of| *of == region)
     }

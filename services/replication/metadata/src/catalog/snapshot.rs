@@ -1,4 +1,4 @@
-//! The whole catalog as one protobuf message, and back.
+//! Encodes and decodes catalog snapshots, each a single protobuf message.
 
 use std::sync::Arc;
 
@@ -18,11 +18,12 @@ use super::state::{Answered, Catalog, Founded};
 use super::{access_wire, billing};
 use crate::machine::Unsupported;
 
-/// The layout of [`v1::CatalogState`]. Fields may be added under it; a change of meaning takes the next.
+/// Version of the [`v1::CatalogState`] layout. Adding a field keeps the version; changing a field's meaning increments
+/// it.
 const VERSION: u32 = 1;
 
 impl Catalog {
-    /// Equal states give equal bytes: the lists are in rising order of their keys, maps inside rows too.
+    /// Encodes the catalog. Equal states produce equal bytes, because lists and maps are sorted by key.
     pub fn to_bytes(&self) -> Bytes {
         let mut state = v1::CatalogState {
             version: VERSION,
@@ -61,7 +62,7 @@ impl Catalog {
     /// The inverse of [`Catalog::to_bytes`].
     ///
     /// # Errors
-    /// [`Unsupported`] for bytes that are no catalog, or one of a newer layout.
+    /// [`UnsupportedError`] if the bytes are damaged or have a newer layout.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Unsupported> {
         let bad = |what: &str| Unsupported(format!("the catalog snapshot is damaged: {what}"));
         let mut state = v1::CatalogState::decode(bytes).map_err(|e| bad(&e.to_string()))?;

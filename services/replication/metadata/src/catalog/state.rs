@@ -1,4 +1,4 @@
-//! The catalog's state and what can be read from it.
+//! The catalog's state and its read accessors.
 
 use std::collections::VecDeque;
 use std::ops::Bound;
@@ -21,11 +21,11 @@ use super::rows::{Deletion, NodeRow, RegionRow, StreamRow, TenantRow};
 use super::share_groups::ShareGroups;
 use super::trim_times::TrimTimes;
 
-/// How many of the last commands are remembered, so that one proposed again is answered and not repeated. A proposer
-/// gives up long before that many others have passed.
+/// Number of recent replies stored to deduplicate retried commands. A proposer gives up long before this many other
+/// commands are applied.
 pub(crate) const REMEMBERED: usize = 1024;
 
-/// The catalog. Cheap to clone, however large: versions share what did not change.
+/// The catalog's state. Cheap to clone, because versions share unchanged data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalog {
     pub(crate) founded: Option<Founded>,
@@ -33,36 +33,37 @@ pub struct Catalog {
     pub(crate) revision: u64,
     pub(crate) regions: RedBlackTreeMapSync<RegionId, Arc<RegionRow>>,
     pub(crate) nodes: RedBlackTreeMapSync<NodeId, Arc<NodeRow>>,
-    /// Never taken again: a node that comes back under such an id or disk may hold what its region gave up.
+    /// These ids and disks are never accepted again, because a returning node may hold data that its region abandoned.
     pub(crate) removed: RedBlackTreeMapSync<NodeId, DiskUuid>,
     pub(crate) tenants: RedBlackTreeMapSync<TenantId, Arc<TenantRow>>,
     pub(crate) tenant_names: RedBlackTreeMapSync<TenantName, TenantId>,
     pub(crate) access: Access,
     pub(crate) streams: RedBlackTreeMapSync<StreamId, Arc<StreamRow>>,
     pub(crate) deletions: RedBlackTreeMapSync<StreamId, Arc<Deletion>>,
-    /// Where streams begin that somebody trimmed. Apart from their rows, which go into replies: a cursor may be long.
+    /// Trim cursor of each trimmed stream. Not part of the stream's row, because rows go into replies and a cursor can
+    /// be large.
     pub(crate) trimmed: RedBlackTreeMapSync<StreamId, Arc<Cursor>>,
     pub(crate) trim_times: RedBlackTreeMapSync<StreamId, Arc<TrimTimes>>,
     pub(crate) names: RedBlackTreeMapSync<TenantId, RedBlackTreeMapSync<StreamName, StreamId>>,
-    /// Events of the audit stream that no region has published yet, by number.
+    /// Audit events that no region has published yet, by number.
     pub(crate) audit_waiting: RedBlackTreeMapSync<u64, Bytes>,
     pub(crate) billing: Billing,
     pub(crate) share_groups: ShareGroups,
-    /// How many the streams of each tenant have together.
+    /// Total number of partitions in each tenant's streams.
     pub(crate) partitions: RedBlackTreeMapSync<TenantId, u64>,
     pub(crate) next_stream: u64,
     pub(crate) next_tenant: u32,
     pub(crate) answered: VecDeque<Arc<Answered>>,
 }
 
-/// That and when the cluster was founded.
+/// The cluster's identity and bootstrap time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Founded {
     pub cluster: ClusterUuid,
     pub at: Timestamp,
 }
 
-/// A command that was done, and its answer.
+/// The outcome of an applied command, stored to answer retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answered {
     pub request: RequestId,
@@ -75,17 +76,17 @@ impl Catalog {
         &self.share_groups
     }
 
-    /// The cluster, once it is founded.
+    /// The cluster's UUID. `None` before bootstrap.
     pub fn cluster(&self) -> Option<ClusterUuid> {
         self.founded.map(|founded| founded.cluster)
     }
 
-    /// When the cluster was founded, by its founder's clock.
+    /// When the cluster was bootstrapped, by the founder's clock.
     pub fn founded_at(&self) -> Option<Timestamp> {
         self.founded.map(|founded| founded.at)
     }
 
-    /// The commands of higher levels are refused.
+    /// The current feature level. Commands that need a higher one are rejected.
     pub fn feature_level(&self) -> u32 {
         self.feature_level
     }
@@ -95,57 +96,52 @@ impl Catalog {
         self.feature_level >= level.number()
     }
 
-    /// How many commands were done.
+    /// Number of commands applied successfully.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// A region by its number.
     pub fn region(&self, id: RegionId) -> Option<&Arc<RegionRow>> {
         self.regions.get(&id)
     }
 
-    /// A region by its name.
     pub fn region_named(&self, name: &RegionName) -> Option<&Arc<RegionRow>> {
         self.regions.values().find(|region| region.name == *name)
     }
 
-    /// The regions, by number.
+    /// Iterates over regions in id order.
     pub fn regions(&self) -> impl Iterator<Item = &Arc<RegionRow>> {
         self.regions.values()
     }
 
-    /// A node by its number.
     pub fn node(&self, id: NodeId) -> Option<&Arc<NodeRow>> {
         self.nodes.get(&id)
     }
 
-    /// The nodes, by number.
+    /// Iterates over nodes in id order.
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<NodeRow>> {
         self.nodes.values()
     }
 
-    /// Whether the node was there once and is refused for ever.
+    /// Whether the node was permanently removed.
     pub fn is_removed(&self, id: NodeId) -> bool {
         self.removed.contains_key(&id)
     }
 
-    /// Whether the disk was that of a node that is refused for ever.
+    /// Whether the disk belonged to a permanently removed node.
     pub fn is_removed_disk(&self, disk: DiskUuid) -> bool {
         self.removed.values().any(|removed| *removed == disk)
     }
 
-    /// A tenant by its number.
     pub fn tenant(&self, id: TenantId) -> Option<&Arc<TenantRow>> {
         self.tenants.get(&id)
     }
 
-    /// A tenant by its name.
     pub fn tenant_named(&self, name: &TenantName) -> Option<&Arc<TenantRow>> {
         self.tenant_names.get(name).and_then(|id| self.tenants.get(id))
     }
 
-    /// The tenants by name, those after `after` where it is given.
+    /// Iterates over tenants in name order, starting after `after` if it is given.
     pub fn tenants_after<'a>(
         &'a self,
         after: Option<&TenantName>,
@@ -155,22 +151,19 @@ impl Catalog {
         names.filter_map(|(_, id)| self.tenants.get(id))
     }
 
-    /// Who may do what.
     pub fn access(&self) -> &Access {
         &self.access
     }
 
-    /// A stream by its number.
     pub fn stream(&self, id: StreamId) -> Option<&Arc<StreamRow>> {
         self.streams.get(&id)
     }
 
-    /// A stream by its name.
     pub fn stream_named(&self, tenant: TenantId, name: &StreamName) -> Option<&Arc<StreamRow>> {
         self.names.get(&tenant)?.get(name).and_then(|id| self.streams.get(id))
     }
 
-    /// A tenant's streams by name, those after `after` where it is given.
+    /// Iterates over a tenant's streams in name order, starting after `after` if it is given.
     pub fn streams_of<'a>(
         &'a self,
         tenant: TenantId,
@@ -179,7 +172,7 @@ impl Catalog {
         self.stream_names(tenant, after).filter_map(|(_, id)| self.streams.get(&id))
     }
 
-    /// Their names and numbers alone: to look through many.
+    /// Like `streams_of`, but yields only names and ids, which is cheaper for large scans.
     pub fn stream_names<'a>(
         &'a self,
         tenant: TenantId,
@@ -192,28 +185,28 @@ impl Catalog {
         names.map(|(name, id)| (name, *id))
     }
 
-    /// How many streams a tenant has.
     pub fn stream_count(&self, tenant: TenantId) -> usize {
         self.names.get(&tenant).map_or(0, |names| names.size())
     }
 
-    /// Every stream, by number.
+    /// Iterates over all streams in id order.
     pub fn streams(&self) -> impl Iterator<Item = &Arc<StreamRow>> {
         self.streams.values()
     }
 
-    /// Whether a stream has, or had, that number.
+    /// Whether `id` was ever assigned to a stream.
     pub fn is_given(&self, id: StreamId) -> bool {
         id.0 < self.next_stream && id.0 > 0
     }
 
-    /// Whether the stream was there once and is no more. A number that was never given is not deleted: this copy of the
-    /// catalog may only be behind.
+    /// Whether the stream existed and was deleted. False for an unassigned id, because this catalog replica may be
+    /// lagging.
     pub fn is_deleted(&self, id: StreamId) -> bool {
         self.is_given(id) && !self.streams.contains_key(&id)
     }
 
-    /// The streams that had this one's name before it, the last first, as far as their deletions are among the last commands.
+    /// Iterates over the deleted streams that had this stream's name, newest first. Finds only deletions among the
+    /// recent replies.
     pub fn deleted_namesakes(&self, stream: &StreamRow) -> impl Iterator<Item = StreamId> {
         let deleted = self.answered.iter().rev().filter_map(|answered| match &answered.outcome {
             Outcome::StreamDeleted(deleted) => Some(deleted),
@@ -225,7 +218,7 @@ impl Catalog {
         deleted.filter(is_namesake).map(|row| row.id)
     }
 
-    /// How many partitions a tenant's streams have together.
+    /// Total number of partitions in the tenant's streams.
     pub fn partition_count(&self, tenant: TenantId) -> u64 {
         self.partitions.get(&tenant).copied().unwrap_or(0)
     }
@@ -235,17 +228,17 @@ impl Catalog {
         &self.billing
     }
 
-    /// One of the streams of the cluster's own tenant.
+    /// Looks up a stream of the system tenant by name.
     fn own_stream(&self, name: &str) -> Option<&Arc<StreamRow>> {
         self.streams_of(TenantId::SYSTEM, None).find(|stream| stream.name.as_str() == name)
     }
 
-    /// The stream of usage, once metering has begun.
+    /// The usage stream, if metering has started.
     pub fn usage_stream(&self) -> Option<&Arc<StreamRow>> {
         self.own_stream(USAGE_STREAM)
     }
 
-    /// The audit stream, once it was opened.
+    /// The audit stream, if it has been created.
     pub fn audit_stream(&self) -> Option<&Arc<StreamRow>> {
         self.own_stream(AUDIT_STREAM)
     }
@@ -255,12 +248,12 @@ impl Catalog {
         self.audit_waiting.iter().map(|(number, event)| (*number, event))
     }
 
-    /// The deletions that are not settled, by stream.
+    /// Iterates over the unsettled deletions in stream id order.
     pub fn deletions(&self) -> impl Iterator<Item = &Arc<Deletion>> {
         self.deletions.values()
     }
 
-    /// A stream's deletion, until it is settled.
+    /// Returns the stream's deletion, if it is not settled yet.
     pub fn deletion(&self, stream: StreamId) -> Option<&Arc<Deletion>> {
         self.deletions.get(&stream)
     }

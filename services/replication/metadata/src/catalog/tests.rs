@@ -1,4 +1,4 @@
-//! The catalog's laws: what each command changes and refuses, and that a snapshot says all that the state does.
+//! Tests of the catalog: the effects and rejections of each command, and snapshot round trips.
 
 #[path = "access_tests.rs"]
 mod access;
@@ -164,7 +164,7 @@ fn streams_live_and_their_ids_are_never_given_again() {
     for partitions in 10..50 {
         catalog.apply(at(9, update(partitions, None))).unwrap();
     }
-    let remembered = &catalog.stream(StreamId(1)).expect("it is there").grown_from;
+    let remembered = &catalog.stream(StreamId(1)).expect("the stream exists").grown_from;
     assert_eq!((remembered.len(), remembered.last()), (16, Some(&48)));
     let restored = Catalog::from_bytes(&catalog.to_bytes()).expect("a snapshot");
     assert_eq!(restored, catalog);
@@ -206,7 +206,7 @@ fn bad_streams_are_refused() {
     assert_eq!(catalog, founded_like(&catalog));
 }
 
-/// The founded state with the same remembered answers, to compare everything else.
+/// Returns a freshly bootstrapped catalog with the recorded replies of `catalog`, so that the rest can be compared.
 fn founded_like(catalog: &Catalog) -> Catalog {
     Catalog { answered: catalog.answered.clone(), ..founded() }
 }
@@ -289,7 +289,7 @@ fn the_feature_level_gates_commands_and_rises_with_the_nodes() {
     assert_eq!(raised, Ok(Outcome::FeatureLevelRaised(NEXT)));
     assert_eq!(code(catalog.apply(at(1, Change::RegisterNode(node(3, 1, 0xD3))))), RefusalCode::FeatureLevel);
 
-    // This build knows no such level: as a member of that cluster it must stop, not guess.
+    // This build does not support that level, so its state machine must stop.
     let mut old = before;
     let raise = at(1, Change::RaiseFeatureLevel(NEXT)).to_bytes();
     assert!(Machine::apply(&mut old, &raise).is_err());
@@ -298,7 +298,7 @@ fn the_feature_level_gates_commands_and_rises_with_the_nodes() {
     let mut low = founded();
     low.feature_level = 0;
     assert_eq!(code(low.apply(at(1, create("a", 1)))), RefusalCode::FeatureLevel);
-    // Of a cluster that older builds founded: its nodes may say where they are, and no more.
+    // In a cluster bootstrapped by older builds, nodes can update their addresses but cannot be added or removed.
     low.feature_level = 1;
     low.apply(at(1, Change::RegisterNode(node(1, 1, 0xD1)))).unwrap();
     assert_eq!(code(low.apply(at(1, Change::RegisterNode(node(3, 1, 0xD3))))), RefusalCode::FeatureLevel);
@@ -437,7 +437,7 @@ fn settlement() -> impl Strategy<Value = Change> {
     )
 }
 
-/// Request ids from a small set, so that repetitions happen.
+/// Generates commands with request ids from a small set, so that some repeat.
 fn commands() -> impl Strategy<Value = Vec<Command>> {
     proptest::collection::vec(
         (0u128..60, 0u64..1000, change()).prop_map(|(request, ms, change)| Command {
@@ -508,7 +508,7 @@ fn restore(incarnation: u16, voters: &[u32], lost: &[u32], recovered: usize) -> 
     })
 }
 
-/// A region of three, two of whose disks are lost and replaced.
+/// Returns a catalog whose region 1 has founders 1, 3 and 4, and nodes 5 and 6 to replace two lost disks.
 fn wounded() -> Catalog {
     let nodes = vec![node(1, 1, 0xD1), node(3, 1, 0xD3), node(4, 1, 0xD4), node(2, 2, 0xD2)];
     let mut catalog = Catalog::default();

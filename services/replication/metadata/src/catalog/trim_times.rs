@@ -1,4 +1,5 @@
-//! Remembers when the newest trimmed event of a lane was stored, so that readers can tell whether it superseded events of other lanes.
+//! Records when the newest trimmed event of a lane was stored, so that readers can tell whether it superseded events of
+//! other lanes.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +8,9 @@ use meridian_wire::v1;
 
 use super::refusal::{Refusal, malformed};
 
-/// The hlc of the newest trimmed event of some lanes of a stream.
+/// The HLC of the newest trimmed event, for some lanes of a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrimTimes {
-    /// The stream of all `lanes`.
     pub stream: StreamId,
     /// Only lanes whose trim left older events in another lane are listed.
     pub lanes: BTreeMap<Lane, Hlc>,

@@ -1,58 +1,58 @@
-//! How a driver behaves.
+//! Settings of the placement driver.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_types::{NodeId, Origin, Seq, ShardId, Timestamp};
 
-/// A driver's settings.
+/// Timeouts and limits of the placement driver.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// A node that was not heard for so long is dead.
+    /// A node is considered dead after this long without a heartbeat.
     pub dead_after: Duration,
-    /// A new driver takes nobody for dead before it has listened so long.
+    /// How long a new driver waits for a node's first heartbeat before considering it dead.
     pub first_wait: Duration,
-    /// A node whose connection broke is dead if it is not heard again within this.
+    /// A node whose connection broke is considered dead unless a heartbeat arrives within this time.
     pub suspect_after: Duration,
-    /// A replica that has not answered its fence is asked again after this, and after some tries less and less often.
+    /// Delay before an unanswered fence request is resent. It doubles after the first few attempts.
     pub fence_retry: Duration,
-    /// The longest between two tries.
+    /// Upper bound of the backoff between fence requests.
     pub fence_retry_max: Duration,
-    /// Once somebody can be elected: how long the other live replicas may take to answer, so that the preferred wins.
+    /// Once a candidate is electable, how long to wait for the other live replicas, so that the preferred one can win.
     pub prefer_wait: Duration,
-    /// Once somebody can be elected although another that does not count has more: how long those may take that have not
-    /// answered. Those frames are not committed, but an answer may save them.
+    /// How long to wait for missing responses when an ineligible replica has a longer log than the candidate. Its extra
+    /// frames are uncommitted, but another response may save them.
     pub longer_wait: Duration,
-    /// Once somebody can be elected in a copy's set that never had a leader: how long the live replicas may take that have not
-    /// answered. Of a new set a majority may hold nothing, and one of them what nobody else does.
+    /// How long the first election of a mirrored shard waits for all live replicas. In a new replica set the majority
+    /// may be empty while one replica has the only copy.
     pub first_leader_wait: Duration,
-    /// A proposal without an outcome is made again after this.
+    /// A proposal with no outcome is retried after this long.
     pub propose_timeout: Duration,
-    /// Nothing is proposed for so long after a proposal failed.
+    /// How long to stop proposing after a proposal fails.
     pub propose_pause: Duration,
-    /// An elected node that does not lead yet is told again after this.
+    /// Interval for resending the election result to an elected node that is not leading yet.
     pub tell_retry: Duration,
-    /// An elected node that does not lead for so long after it was told is passed over in a new election; each failure in
-    /// a row doubles it.
+    /// An elected node that is not leading after this long is passed over in a new election. Doubles with each
+    /// consecutive failure.
     pub lead_wait: Duration,
-    /// The longest that [`Config::lead_wait`] grows to.
+    /// Upper bound of [`Config::takeover_timeout`] as it doubles.
     pub lead_wait_max: Duration,
-    /// A draining leader is asked to give way again after this, where the last try elected it once more.
+    /// Delay before retrying a leadership transfer that re-elected the draining leader.
     pub transfer_retry: Duration,
-    /// A member that is dead for longer is replaced.
+    /// A member that has been dead for this long is replaced.
     pub grace: Duration,
-    /// A learner that is dead for longer is given up.
+    /// A learner that has been dead for this long is removed.
     pub learner_grace: Duration,
-    /// How many shards may change their sets at a time.
+    /// Maximum number of shards whose replica sets change at the same time.
     pub changes_at_once: usize,
-    /// The node that runs the driver. It is alive for as long as the driver runs, however late its heartbeats are.
+    /// The node that runs the driver. It always counts as live, even if its heartbeats are late.
     pub local_node: Option<NodeId>,
-    /// The region's own incarnation: shards of any other are copies. None: no shard is known to be one.
+    /// The region's current origin. Shards of any other origin are mirrors. If `None`, no shard is treated as a mirror.
     pub home: Option<Origin>,
-    /// Who held something of a past shard when the region was restored, and how far: perhaps nobody else does.
+    /// For each past shard, the nodes that held some of it at the restore, and their seqs. They may have the only copy.
     pub holders: BTreeMap<ShardId, BTreeMap<NodeId, Seq>>,
-    /// A new driver waits so long for all who held something of a past shard, and for those who held more than all that are heard
-    /// until they are heard, or removed.
+    /// How long a new driver waits for all holders of a past shard. A holder with more data than every live one is
+    /// awaited until it returns or is removed.
     pub holders_wait: Duration,
 }
 
@@ -84,7 +84,7 @@ impl Default for Config {
     }
 }
 
-/// Whether `wait` has passed since `since`. Both are milliseconds of one monotonic clock.
+/// Whether `wait` has elapsed since `since`. Both timestamps are milliseconds on the same monotonic clock.
 pub(super) fn passed(since: Timestamp, now: Timestamp, wait: Duration) -> bool {
     u128::from(now.0.saturating_sub(since.0)) >= wait.as_millis()
 }

@@ -1,4 +1,5 @@
-//! The driver: takes an input, then looks at every shard anew. Nothing is remembered that the state can tell.
+//! The driver's step function. Each step handles one input and then re-evaluates every shard. The driver stores nothing
+//! that the placement state already holds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,22 +14,23 @@ use super::rank::{For, rank};
 use super::watch::{At, Plan, Watch};
 use crate::placement::{Change, Placement, ShardRow};
 
-/// Drives a region's placement while this node leads its group. Made anew with each leadership, dropped with its loss.
+/// Drives a region's placement while this node leads the placement group. Created on gaining leadership and dropped on
+/// losing it.
 ///
-/// Times are milliseconds of a monotonic clock, from any start: not the wall clock, though the type is the same.
+/// Timestamps are milliseconds on a monotonic clock with any origin, not wall-clock time.
 #[derive(Debug)]
 pub struct Driver {
     pub(super) config: Config,
     pub(super) liveness: Liveness,
     watches: BTreeMap<ShardId, Watch>,
     wanted: BTreeSet<ShardId>,
-    /// Nodes that were taken for dead, or are another process now, as of this step.
+    /// Nodes that came back from being dead, or restarted, in this step.
     pub(super) back: BTreeSet<NodeId>,
     refused_at: Option<Timestamp>,
 }
 
 impl Driver {
-    /// A driver that has heard nobody yet; see [`Driver::heard_before`].
+    /// Creates a driver that has received no heartbeats. See [`Driver::seed_heartbeat`].
     pub fn new(config: Config, now: Timestamp) -> Self {
         let liveness = Liveness::new(&config, now);
         Self {
@@ -41,19 +43,19 @@ impl Driver {
         }
     }
 
-    /// Takes what this node has heard since before it drove: a node that fell silent then needs no second wait.
+    /// Records a heartbeat received before the driver was created, so that a node that died earlier does not get a
+    /// second timeout.
     pub fn heard_before(&mut self, heartbeat: Heartbeat, at: Timestamp) {
         self.liveness.heard(heartbeat, at);
     }
 
-    /// Who is alive.
     #[cfg(test)]
     pub(super) fn liveness(&self) -> &Liveness {
         &self.liveness
     }
 
-    /// Takes an input and adds what is to be done to `out`. `state` is the newest that this node has applied; `now` is
-    /// in milliseconds of a monotonic clock.
+    /// Handles an input and appends the resulting effects to `out`. `state` is the latest state that this node has
+    /// applied, and `now` is in milliseconds on a monotonic clock.
     pub fn step(&mut self, state: &Placement, input: Input, now: Timestamp, out: &mut Vec<Effect>) {
         self.take(state, input, now);
         let mut plan = self.plan(now);
@@ -125,7 +127,7 @@ impl Driver {
         }
     }
 
-    /// Answers for another epoch than the one last begun are of an election that is over.
+    /// Records a fence response. Responses for any epoch but the latest are stale and ignored.
     fn fenced(&mut self, node: NodeId, boot: Boot, answer: FenceAnswer) {
         let round = self.watches.get_mut(&answer.shard).and_then(|watch| watch.round.as_mut());
         let Some(round) = round.filter(|round| round.epoch == answer.epoch) else { return };
@@ -145,14 +147,15 @@ impl Driver {
         Plan::new(self.refused_at.is_some())
     }
 
-    /// Fences whoever counts, and ends the election once the answers allow it. An epoch that an earlier driver has begun
-    /// is taken over: it is still to be won. Slow answers never begin another.
+    /// Fences the voters and elects a leader once their responses allow it. An epoch started by an earlier driver is
+    /// continued, and slow responses never start a new one.
     fn elect(&mut self, at: At<'_>, watch: &mut Watch, plan: &mut Plan) {
         let At { state, shard, row, now } = at;
         watch.told = None;
         watch.missing_since = None;
         if row.begun == LeaderEpoch(0) {
-            // Above all that was promised under incarnations that are over: whoever holds such a promise follows nobody below it.
+            // Start above every epoch promised in past incarnations, because a replica with such a promise follows no
+            // lower epoch.
             let after = self.config.home.map_or(row.begun, Origin::epochs_after);
             self.begin(at, after, watch, plan);
             return;
@@ -181,41 +184,41 @@ impl Driver {
         if let Some((node, boot)) = round.winner(shard, row, fitness, &self.config, now) {
             plan.propose(watch, Some(row), now, Change::Elect { shard, epoch: row.begun, node, boot });
         } else if round.is_lost_to_the_set_before(row, |node| self.is_live(state, node, now)) {
-            // A change that was begun a moment too early must not end the shard.
+            // Revert the replica set change, so that a premature change does not leave the shard leaderless
+            // permanently.
             let members = row.previous.clone().unwrap_or_default();
             plan.propose(watch, Some(row), now, Change::Change { shard, version: row.version, members });
         }
         watch.round = Some(round);
     }
 
-    /// Begins the epoch after `after` and after the one last begun.
+    /// Proposes an epoch above both `after` and the shard's latest epoch.
     pub(super) fn begin(&self, at: At<'_>, after: LeaderEpoch, watch: &mut Watch, plan: &mut Plan) -> bool {
         let At { shard, row, now, .. } = at;
         let epoch = LeaderEpoch(after.max(row.begun).0.saturating_add(1));
         plan.propose(watch, Some(row), now, Change::Begin { shard, epoch })
     }
 
-    /// Whether the region knows the node and it is heard.
+    /// Whether the node belongs to the region and is sending heartbeats.
     pub(super) fn is_live(&self, state: &Placement, node: NodeId, now: Timestamp) -> bool {
         state.node(node).is_some() && self.liveness.is_live(node, now)
     }
 
-    /// Whether the node is to lead, where another could too.
+    /// Whether the node is a good choice as leader: it is active and its disk is not full.
     pub(super) fn may_be_preferred(&self, state: &Placement, node: NodeId) -> bool {
         state.is_active(node) && !self.liveness.is_full(node)
     }
 
-    /// Whether the node can be given a replica.
     pub(super) fn has_room(&self, state: &Placement, node: NodeId, now: Timestamp) -> bool {
         state.is_active(node) && self.could_hold(node, now)
     }
 
-    /// Whether the node could, were it not for a drain.
+    /// Whether the node is live and has disk space, regardless of whether it is draining.
     fn could_hold(&self, node: NodeId, now: Timestamp) -> bool {
         self.liveness.was_heard(node) && self.liveness.is_live(node, now) && !self.liveness.is_full(node)
     }
 
-    /// Creates the rows that are wanted and not there, once it is known which nodes are.
+    /// Creates the desired shards that have no row, once it is known which nodes are live.
     fn create(
         &self,
         state: &Placement,
@@ -230,8 +233,8 @@ impl Driver {
         let nodes = || state.nodes().map(|(id, _)| id);
         let mut with_room: Vec<NodeId> = nodes().filter(|id| self.has_room(state, *id, now)).collect();
         if nodes().all(|id| !state.is_active(id)) {
-            // All are drained, which nothing stood against while nothing was placed. A shard at a node that is to go moves once
-            // there is another; one that is nowhere takes nothing.
+            // All nodes are draining, which is allowed while nothing is placed. Use them anyway: a shard on a draining
+            // node can move later, but an unplaced shard accepts no events.
             with_room = nodes().filter(|id| self.could_hold(*id, now)).collect();
         }
         for shard in self.wanted.iter().filter(|shard| state.shard(**shard).is_none()) {
@@ -242,9 +245,9 @@ impl Driver {
         }
     }
 
-    /// The set that a shard begins with. Of a past one those who hold something come first, for it may be nowhere else, and the more
-    /// they hold the sooner. What the region writes now lies where the same shard of the incarnation before does: whoever leads it is
-    /// asked about producers of that time. None: somebody is waited for, or nobody can take it.
+    /// Chooses a shard's first replica set. A past shard prefers the nodes that hold the most of it, since they may
+    /// have the only copy. A current shard is placed with the same shard of the previous incarnation, where its leader
+    /// looks up earlier producers. `None` if a holder is still awaited or no node can take the shard.
     fn first_set(
         &self,
         state: &Placement,
@@ -262,7 +265,7 @@ impl Driver {
             None => self.holders_of(state, shard, is_heard, now)?,
         };
         let held_by = |node: &NodeId| first.iter().find(|(holder, _)| holder == node).map(|(_, seq)| *seq);
-        // A full disk takes what it has already.
+        // A node with a full disk is still eligible for a shard that it already holds.
         let mut members: Vec<NodeId> =
             first.iter().map(|(node, _)| *node).chain(with_room.iter().copied()).collect();
         members.sort_by_key(|node| std::cmp::Reverse((held_by(node), rank(For::Holding, shard, *node))));
@@ -272,7 +275,7 @@ impl Driver {
         (!members.is_empty()).then_some(members)
     }
 
-    /// The same shard of the incarnation before, where the region writes it now.
+    /// Returns the same shard of the previous incarnation, if `shard` belongs to the region's current one.
     fn before(&self, shard: ShardId) -> Option<ShardId> {
         let home =
             self.config.home.filter(|home| *home == shard.origin && home.incarnation > Incarnation(1))?;
@@ -280,7 +283,8 @@ impl Driver {
         Some(ShardId { origin: Origin { incarnation, ..home }, ..shard })
     }
 
-    /// Who holds something of a past shard and is heard; none: somebody is waited for. Who was removed meanwhile is not.
+    /// Returns the live holders of a past shard, or `None` while another holder is awaited. Removed nodes are not
+    /// awaited.
     fn holders_of(
         &self,
         state: &Placement,
@@ -299,7 +303,7 @@ impl Driver {
 }
 
 impl Watch {
-    /// A proposal has landed when the row is another than it was; one that nothing is heard of is given up.
+    /// Clears the pending proposal once the shard's row has changed or the proposal has timed out.
     fn land(&mut self, row: Option<&ShardRow>, config: &Config, now: Timestamp) {
         let open = |flight: &super::watch::Flight| {
             flight.row.as_ref() == row && !passed(flight.since, now, config.propose_timeout)
@@ -308,7 +312,7 @@ impl Watch {
     }
 }
 
-/// How many shards change their sets, or will once what is in flight has landed.
+/// Counts the shards whose replica set is changing, including those with a pending proposal to start a change.
 fn changing(state: &Placement, watches: &BTreeMap<ShardId, Watch>) -> usize {
     let starting = |shard: &ShardId| {
         watches.get(shard).and_then(|watch| watch.flight.as_ref()).is_some_and(|flight| flight.starts)

@@ -1,42 +1,36 @@
-//! What a driver wants done.
+//! Actions that the driver asks its caller to perform.
 
 use meridian_types::{LeaderEpoch, NodeId, SetVersion, ShardId};
 
 use crate::placement::{Change, Elected};
 
-/// What to do. A step gives at most one proposal, and one message of a kind for each node.
+/// An action for the caller. A step produces at most one proposal, and at most one message of each kind per node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Propose these as one command; say [`super::Input::Changed`] or [`super::Input::Refused`] when it is known what
-    /// became of it.
+    /// Propose these changes as one command, and report the outcome as [`super::Input::StateChanged`] or
+    /// [`super::Input::ProposalFailed`].
     Propose(Vec<Change>),
-    /// Have a node promise these epochs; its answer comes as [`super::Input::Fenced`].
+    /// Ask a node to promise these epochs. Pass its response back as [`super::Input::Fenced`].
     Fence {
-        /// Which node.
         node: NodeId,
-        /// What it shall promise.
         epochs: Vec<(ShardId, LeaderEpoch)>,
     },
-    /// Tell a node who leads. No answer is waited for: heartbeats show whether the elected leads.
+    /// Send election results to a node. No response is expected, because heartbeats show whether the elected node
+    /// leads.
     Tell {
-        /// Which node.
         node: NodeId,
-        /// Who leads what.
         elections: Vec<Election>,
     },
 }
 
-/// Who leads a shard, and over which set.
+/// The result of an election: a shard's leader and replica set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Election {
-    /// Which shard.
     pub shard: ShardId,
-    /// Who leads it.
     pub elected: Elected,
-    /// The set's version.
+    /// Version of the replica set.
     pub version: SetVersion,
-    /// The set.
     pub members: Vec<NodeId>,
-    /// Who shall copy the log without counting.
+    /// A node that replicates the log but does not count towards a majority.
     pub learner: Option<NodeId>,
 }

@@ -1,12 +1,14 @@
-//! One election of one shard: who was fenced, what was answered, who wins.
+//! One leader election of one shard: fence requests, promises and the choice of a winner.
 //!
-//! The rule is Raft's (Ongaro 2014, §3.6 and §4.3), taken over answers: a member wins only if those whose logs end no later
-//! than its own, and are sure to, are so many of the set, and of the one before, that the rest is no majority of it. A
-//! committed frame is at a majority of one of them, so the winner has it. An answer that is unsure counts for nobody. A copy
-//! of another origin's shard loses nothing by a short leader, for its origin has the rest: once all have answered, its longest
-//! log wins, unsure or not. But of a copy's new set a majority may hold nothing, where a region was founded anew:
-//! the first election there waits for all that live, and the longest wins. (Raft asks a majority for this, which in an even set
-//! is one more than the intersection needs; a set of two that shrinks to the shorter of both would then wait for ever.)
+//! The rule is Raft's (Ongaro 2014, §3.6 and §4.3), applied to promises. A member wins only if the replicas that might
+//! have a longer log are not a majority of the current set, nor of the previous one. A committed frame is on a majority
+//! of one of those sets, so the winner has it. A replica whose log may be damaged supports no candidate. Raft requires
+//! a supporting majority, which in an even set is one more than needed: a set of two that shrinks to the shorter log
+//! would then wait forever.
+//!
+//! A mirrored shard loses nothing with a short leader, because its origin has the rest. So once all replicas have
+//! responded, its longest log wins even if it is damaged. After a restore, a majority of a mirror's new set may be
+//! empty, so its first election waits for all live replicas and picks the longest log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,22 +20,22 @@ use super::rank::{For, rank};
 use super::rules;
 use crate::placement::{ShardRow, majority};
 
-/// How often a replica is fenced before the tries grow rarer.
+/// Number of fence requests sent to a replica before exponential backoff starts.
 const QUICK_TRIES: u32 = 4;
 
-/// An election under way.
+/// An election in progress.
 #[derive(Clone, Debug)]
 pub(super) struct Round {
     pub epoch: LeaderEpoch,
     answers: BTreeMap<NodeId, Answer>,
     asked: BTreeMap<NodeId, Asked>,
-    /// Since when somebody can be elected.
+    /// When a candidate first became electable.
     electable: Option<Timestamp>,
-    /// A replica has promised so high an epoch to others: this one cannot be won.
+    /// An epoch that a replica promised to another election. If set, this round cannot be won.
     pub above: Option<LeaderEpoch>,
 }
 
-/// What a replica promised, and with which end. Good for the process that gave it.
+/// A replica's promise and log end. Valid only for the boot that sent it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Answer {
     pub boot: Boot,
@@ -47,14 +49,14 @@ struct Asked {
     tries: u32,
 }
 
-/// What is known of a member besides its answer.
+/// Properties of a member, besides its log, that affect whether it is elected.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fitness {
-    /// It is heard: only such a node is elected.
+    /// Only live nodes are elected.
     pub live: bool,
-    /// It is not draining, and has room.
+    /// Whether the node is not draining and has disk space.
     pub active: bool,
-    /// It was elected last, and did not lead.
+    /// Whether the node won the last election but failed to lead.
     pub avoided: bool,
 }
 
@@ -67,7 +69,7 @@ impl Round {
         self.answers.insert(node, answer);
     }
 
-    /// The node runs as that process: what an earlier one answered counts no more, and it is asked at once.
+    /// Discards a promise from an earlier boot of the node, so that it is fenced again immediately.
     pub fn runs(&mut self, node: NodeId, boot: Boot) {
         if self.answers.get(&node).is_some_and(|answer| answer.boot < boot) {
             self.answers.remove(&node);
@@ -75,16 +77,16 @@ impl Round {
         }
     }
 
-    /// The node is back: it is asked at once.
+    /// Makes the next fence request to a returned node due immediately.
     pub fn ask_again(&mut self, node: NodeId) {
         self.asked.remove(&node);
     }
 
-    /// Whether it is time to ask the node. Answering `true` counts as asking.
+    /// Whether a fence request to `node` is due. If so, records it as sent.
     pub fn ask(&mut self, node: NodeId, config: &Config, now: Timestamp) -> bool {
         let wait = match self.answers.get(&node) {
             Some(answer) if answer.unsure_from.is_none() => return false,
-            // It may be mended meanwhile.
+            // Keep asking, because the damage may be repaired in the meantime.
             Some(_) => config.fence_retry_max,
             None => self.asked.get(&node).map_or(Duration::ZERO, |asked| {
                 let doubled = asked.tries.saturating_sub(QUICK_TRIES).min(16);
@@ -99,7 +101,7 @@ impl Round {
         true
     }
 
-    /// Who is to be elected now; `None`: wait.
+    /// Returns the node to elect now, or `None` to keep waiting.
     pub fn winner(
         &mut self,
         shard: ShardId,
@@ -119,7 +121,7 @@ impl Round {
             .filter(|(node, answer)| fitness(*node).live && may_win(answer))
             .max_by_key(|(node, answer)| {
                 let Fitness { active, avoided, .. } = fitness(*node);
-                // A copy's longest log may be the only one that has what it has, even if its node shall go.
+                // A mirror's longest log may hold the only copy of its data, so prefer it even on a draining node.
                 let preferred = if is_copy {
                     (!avoided, answer.end, active)
                 } else {
@@ -141,7 +143,7 @@ impl Round {
         } else if voters.iter().any(|node| longer(&node)) && voters.iter().any(|node| open(&node)) {
             config.longer_wait
         } else if is_awaited && is_copy {
-            // Nobody waits for a copy's leader but the copy, and the longest may be the only one that is of use.
+            // Only mirroring waits for this leader, and the longest log may be the only usable one.
             config.longer_wait
         } else if is_awaited {
             config.prefer_wait
@@ -151,7 +153,8 @@ impl Round {
         passed(since, now, wait).then_some((node, answer.boot))
     }
 
-    /// Whether all that live have answered and no member can win, but one of the set before could, were that the set again.
+    /// Whether all live voters have responded and no member can win, but a member of the previous set could if the
+    /// change were reverted.
     pub fn is_lost_to_the_set_before(&self, row: &ShardRow, is_live: impl Fn(NodeId) -> bool) -> bool {
         let can_win = |row: &ShardRow| {
             let answers = row.members.iter().filter_map(|node| Some((*node, self.answers.get(node)?)));
@@ -163,29 +166,29 @@ impl Round {
         all_answered && !can_win(row) && can_win(&taken_back)
     }
 
-    /// Whether everybody has answered, and nobody has more.
+    /// Whether all voters have responded and none has a longer log than `candidate`.
     fn is_longest_of_all(&self, row: &ShardRow, candidate: &Answer) -> bool {
         let shorter =
             |node: &NodeId| self.answers.get(node).is_some_and(|answer| answer.end <= candidate.end);
         row.voters().iter().all(shorter)
     }
 
-    /// Whether the answers say that one with this end has every committed frame.
+    /// Whether the promises prove that `candidate` has every committed frame.
     fn can_win(&self, row: &ShardRow, candidate: &Answer) -> bool {
         let backed = |set: &[NodeId]| {
             let behind = set.iter().filter(|node| {
                 self.answers.get(node).is_some_and(|answer| is_sure(answer) && is_behind(answer, candidate))
             });
-            // What must not be is a frame that the candidate lacks and a majority may have: those that may have it, longer,
-            // unsure or silent, must be fewer than a majority. Of an even set half are enough for that; and those counted
-            // have promised, so the rest cannot commit in a lower epoch either.
+            // The replicas that might have a frame that the candidate lacks (longer, damaged or unresponsive) must be
+            // fewer than a majority. In an even set, support from half is enough. The supporters have promised, so the
+            // rest cannot commit in a lower epoch either.
             behind.count() + majority(set) > set.len()
         };
         is_sure(candidate) && rules::electing_sets(row).all(backed)
     }
 }
 
-/// Whether a replica has all that it ever said to have flushed.
+/// Whether a replica still has every frame that it reported as flushed.
 fn is_sure(answer: &Answer) -> bool {
     answer.unsure_from.is_none()
 }

@@ -1,88 +1,78 @@
-//! What a driver is told.
+//! Inputs of the placement driver.
 
 use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, Seq, ShardId};
 
-/// What happened.
+/// An event for the driver to handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// Time has passed. Wanted every 20 ms or so: waits end with the tick that follows them.
+    /// A timer tick, expected about every 20 ms. A timeout fires on the first tick after it expires.
     Tick,
-    /// A node says that it is there.
     Heard(Heartbeat),
-    /// A connection to the node was reset or refused: it is dead unless it is heard again soon.
+    /// A connection to the node was reset or refused. The node is considered dead unless a heartbeat arrives soon.
     Suspect {
-        /// Which.
         node: NodeId,
     },
-    /// A node's answers to a fence.
+    /// A node's response to a fence request.
     Fenced {
-        /// Which node.
         node: NodeId,
-        /// The process that answers.
+        /// The boot of the responding process.
         boot: Boot,
-        /// An answer a shard.
+        /// One response per shard.
         answers: Vec<FenceAnswer>,
     },
-    /// The state that is passed has moved on.
+    /// The placement state has changed.
     Changed,
-    /// A proposal failed, or nobody knows: look at the state again.
+    /// A proposal failed, or its outcome is unknown.
     Refused,
-    /// All the shards that this region shall have; those without a row are created.
+    /// All shards that this region should have. Missing ones are created.
     Wanted(Vec<ShardId>),
 }
 
-/// A node's word that it is there, sent every 100 ms or so.
+/// A node's liveness report, sent about every 100 ms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// Which node.
     pub node: NodeId,
-    /// Its process.
     pub boot: Boot,
-    /// Its disk is at its reserve: it takes no new replicas.
+    /// Whether the disk has reached its reserve, so that the node takes no new replicas.
     pub full: bool,
-    /// Every shard that it leads.
     pub leads: Vec<Led>,
 }
 
-/// A shard that a node leads.
+/// A leader's status for one shard, sent in its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Led {
-    /// Which shard.
     pub shard: ShardId,
-    /// In which epoch.
     pub epoch: LeaderEpoch,
-    /// It has committed a frame in this epoch.
+    /// Whether the leader has committed a frame in this epoch.
     pub settled: bool,
-    /// How far what it has applied is at a majority of its set.
+    /// The highest applied seq that a majority of the replica set has.
     pub durable: Seq,
-    /// The learner that is within reach of the log's end.
+    /// The learner, if it is close to the end of the log.
     pub caught_up: Option<NodeId>,
 }
 
-/// What a replica answers to a fence.
+/// A replica's response to a fence request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceAnswer {
-    /// Which shard.
     pub shard: ShardId,
-    /// The epoch that it was asked to promise.
+    /// The epoch that the replica was asked to promise.
     pub epoch: LeaderEpoch,
-    /// What it came to.
     pub outcome: FenceOutcome,
 }
 
-/// What a fence came to.
+/// Whether a replica promised the requested epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceOutcome {
-    /// The promise is synced, now or earlier.
+    /// The promise is durable, from this request or an earlier one.
     Promised {
-        /// The end of its log as synced: it has at least that.
+        /// The synced end of the replica's log. It has at least this much.
         end: LogEnd,
-        /// Damage may hide frames from here on: it cannot be elected, and does not count as lacking them.
+        /// Damage may hide frames from this seq on. The replica then cannot be elected, and does not count as lacking
+        /// those frames.
         unsure_from: Option<Seq>,
     },
-    /// It has promised this epoch, or a higher one, to another election.
+    /// The replica has promised this epoch, or a higher one, to another election.
     Refused {
-        /// Which.
         promised: LeaderEpoch,
     },
 }

@@ -1,4 +1,5 @@
-//! A shard that has a leader: is it told, does it lead, must it give way, has its set settled.
+//! Supervises a shard that has a leader: announces the election, checks that the leader leads, transfers leadership,
+//! and settles replica set changes.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use super::watch::{At, Plan, Told, Watch};
 use crate::placement::{Change, Elected, Placement, majority};
 
 impl Driver {
-    /// Gives a shard that has a leader what it needs next, one thing at a time.
+    /// Takes the next step for a shard that has a leader, one action at a time.
     pub(super) fn lead(&self, at: At<'_>, elected: Elected, watch: &mut Watch, plan: &mut Plan) {
         let At { state, shard, row, now } = at;
         watch.avoid = watch.avoid.filter(|(epoch, _)| *epoch >= elected.epoch);
@@ -74,7 +75,8 @@ impl Driver {
         }
     }
 
-    /// Everybody at once when it is news; a node that is back; and the elected again and again until it leads.
+    /// Announces an election: to all replicas when it is new, to a node that has returned, and repeatedly to the
+    /// elected node until it leads.
     fn tell(&self, at: At<'_>, elected: Elected, leads: bool, watch: &mut Watch, plan: &mut Plan) {
         let At { shard, row, now, .. } = at;
         let election = Election {
@@ -100,8 +102,8 @@ impl Driver {
         }
     }
 
-    /// A draining leader does, where another can lead; one whose disk takes nothing, where so many have room that they can elect one
-    /// and commit: a disk that is full to the brim promises nothing either.
+    /// A draining leader steps down if another member can lead. A leader with a full disk steps down only if a majority
+    /// has space, because a completely full disk cannot even record a promise.
     fn must_give_way(&self, at: At<'_>, elected: Elected, watch: &Watch) -> bool {
         let At { state, row, now, .. } = at;
         let can_lead =
@@ -112,7 +114,7 @@ impl Driver {
             && watch.transferred.is_none_or(|at| passed(at, now, self.config.transfer_retry))
     }
 
-    /// Doubles with each failure in a row, or a shard that nobody can lead would go through an epoch a second.
+    /// Doubles with each consecutive failure. Otherwise a shard that no node can lead would use up an epoch per second.
     fn lead_wait(&self, failures: u32) -> Duration {
         self.config.lead_wait.saturating_mul(1 << failures.min(16)).min(self.config.lead_wait_max)
     }

@@ -1,4 +1,4 @@
-//! Who is alive, as far as one driver has heard.
+//! Tracks which nodes are alive, from the heartbeats that one driver has received.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,8 +8,8 @@ use meridian_types::{Boot, NodeId, ShardId, Timestamp};
 use super::config::{Config, passed};
 use super::input::{Heartbeat, Led};
 
-/// What a driver has heard of each node. Only heartbeats show that a node lives: one that can answer but not be heard
-/// would be elected and given up again and again.
+/// The driver's view of each node. Only heartbeats prove liveness: a node that answers requests but whose heartbeats
+/// are lost would otherwise be elected and replaced in a loop.
 #[derive(Clone, Debug)]
 pub struct Liveness {
     dead_after: Duration,
@@ -41,8 +41,8 @@ impl Liveness {
         }
     }
 
-    /// Takes a heartbeat; one of an older process than is known says nothing. Answers whether the node is back: it was
-    /// taken for dead, or is another process now.
+    /// Records a heartbeat, ignoring those of an older boot. Returns whether the node was considered dead or has
+    /// restarted.
     pub(super) fn heard(&mut self, heartbeat: Heartbeat, now: Timestamp) -> bool {
         let was_live = self.is_live(heartbeat.node, now);
         let seen = self.nodes.entry(heartbeat.node).or_default();
@@ -61,7 +61,7 @@ impl Liveness {
         back
     }
 
-    /// Learns a process from another message than a heartbeat. `false`: a message of an older process.
+    /// Records a boot seen in a message other than a heartbeat. Returns false if the message is from an older boot.
     pub(super) fn saw_boot(&mut self, node: NodeId, boot: Boot) -> bool {
         let seen = self.nodes.entry(node).or_default();
         if boot > seen.boot {
@@ -75,7 +75,8 @@ impl Liveness {
         self.nodes.entry(node).or_default().suspected.get_or_insert(now);
     }
 
-    /// Whether the node was heard lately. One that was never heard is given [`Config::first_wait`].
+    /// Whether the node sent a heartbeat recently. A node that has sent none counts as live during
+    /// [`Config::startup_grace`].
     pub fn is_live(&self, node: NodeId, now: Timestamp) -> bool {
         if self.local_node == Some(node) {
             return true;
@@ -91,42 +92,41 @@ impl Liveness {
         }
     }
 
-    /// Whether this driver has heard the node at all.
+    /// Whether this driver has received any heartbeat from the node.
     pub fn was_heard(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|seen| seen.heard_at.is_some())
     }
 
-    /// Whether the node is dead and was not heard for so long; where it never was, counted from the driver's start.
+    /// Whether the node is dead and has sent no heartbeat for `wait`, counting from the driver's start if it never sent
+    /// one.
     pub fn is_dead_for(&self, node: NodeId, wait: Duration, now: Timestamp) -> bool {
         !self.is_live(node, now) && passed(self.last_heard(node), now, wait)
     }
 
-    /// When the node was heard last; where never, when the driver started.
+    /// Time of the node's last heartbeat, or the driver's start time if there was none.
     pub fn last_heard(&self, node: NodeId) -> Timestamp {
         self.nodes.get(&node).and_then(|seen| seen.heard_at).unwrap_or(self.started)
     }
 
-    /// Whether the node's disk is at its reserve.
+    /// Whether the node's disk has reached its reserve.
     pub fn is_full(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|seen| seen.full)
     }
 
-    /// The latest process of the node; 0 where it is not known.
+    /// The node's latest boot, or 0 if unknown.
     pub fn boot(&self, node: NodeId) -> Boot {
         self.nodes.get(&node).map_or(Boot(0), |seen| seen.boot)
     }
 
-    /// What the node's last heartbeat said of a shard that it leads.
+    /// Returns the report on `shard` from the node's last heartbeat, if the node leads it.
     pub fn led(&self, node: NodeId, shard: ShardId) -> Option<&Led> {
         self.nodes.get(&node)?.leads.get(&shard)
     }
 
-    /// Whether the driver has listened long enough to know who is there.
     pub fn has_listened(&self, now: Timestamp) -> bool {
         self.has_listened_for(self.first_wait, now)
     }
 
-    /// Whether the driver has listened for so long.
     pub(super) fn has_listened_for(&self, wait: Duration, now: Timestamp) -> bool {
         passed(self.started, now, wait)
     }

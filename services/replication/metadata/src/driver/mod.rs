@@ -1,10 +1,10 @@
-//! Placement's driver: decides from who is heard and what replicas answer which elections to hold and which sets to change.
+//! The placement driver, which decides from heartbeats and fence responses when to elect shard leaders and change
+//! replica sets.
 //!
-//! Flows in: heartbeats, fence answers, the placement state and the time. Flows out: changes to propose, replicas to
-//! fence, elections to tell. Must never do I/O, read a clock or draw a random number, and never be needed for safety: it
-//! runs on the node that leads the placement group, is made anew with each leadership, and a deposed one may still speak.
-//! What it proposes is checked by the machine, in the order of the group's log. That the elected has every committed frame
-//! rests on `election.rs` alone.
+//! It is sans-I/O: it reads no clock and uses no randomness. A new driver is created whenever a node becomes leader of
+//! the placement group, and a deposed driver may still send messages, so safety must not depend on it. The state
+//! machine validates its proposals in log order. Only `election.rs` guarantees that an elected leader has every
+//! committed frame.
 
 mod config;
 mod core;

@@ -1,18 +1,18 @@
-//! Which nodes a shard prefers: rendezvous hashing, so that shards and leaders spread evenly and few of them move when a
-//! node comes or goes.
+//! Ranks nodes for a shard by rendezvous hashing, so that replicas and leaders spread evenly and few move when a node
+//! joins or leaves.
 
 use meridian_types::{NodeId, ShardId};
 
-/// What is ranked for. Two rankings, so that a shard's first replica is not also its first leader.
+/// The purpose of a ranking. The two are independent, so a shard's first-choice replica is not always its first-choice
+/// leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum For {
-    /// Holding a replica.
     Holding = 1,
-    /// Leading.
     Leading = 2,
 }
 
-/// The higher, the more the shard prefers the node. Drivers of other builds may rank otherwise: nothing rests on it.
+/// Returns the shard's preference for `node`; higher is better. Correctness does not depend on it, so other builds may
+/// rank differently.
 pub(super) fn rank(what: For, shard: ShardId, node: NodeId) -> u64 {
     let shard = (u64::from(shard.origin.to_u32()) << 16) | u64::from(shard.no.0);
     mix(mix(mix(what as u64) ^ shard) ^ u64::from(node.0))

@@ -1,5 +1,5 @@
-//! How a shard's set comes to be what it should: dead, draining and moved replicas are replaced one at a time, through a
-//! learner. The new one is in before the old one is out, so that the set is never smaller than it was.
+//! Repairs replica sets. Dead, draining and moved replicas are replaced one at a time through a learner. The new
+//! replica joins before the old one leaves, so the set never shrinks below its original size.
 
 use std::collections::BTreeMap;
 
@@ -11,24 +11,24 @@ use super::rank::{For, rank};
 use super::watch::{At, Plan, Watch};
 use crate::placement::{Change, Move, Placement, ShardRow, majority};
 
-/// What a set needs next.
+/// The next change that a replica set needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Goal {
     Nothing,
-    /// Another replica, on that node where one is named.
+    /// Add a replica, on the given node if there is one.
     Add(Option<NodeId>),
-    /// That replica is too many.
+    /// Remove this surplus replica.
     Drop(NodeId),
-    /// What the operator asked for is done or cannot be done.
+    /// The operator's move is finished or impossible.
     CancelMove,
 }
 
 impl Driver {
-    /// For a shard whose leader leads and whose last change has settled.
+    /// Takes the next repair step. The shard's leader must be leading and its last change must have settled.
     pub(super) fn repair(&self, at: At<'_>, led: Led, watch: &mut Watch, plan: &mut Plan) {
         let At { state, shard, row, now } = at;
         let goal = match row.moving {
-            // It follows the present one's set.
+            // A past shard cannot be moved by hand, because it follows the current shard's replica set.
             Some(_) if self.present_of(shard).is_some() => Goal::CancelMove,
             Some(moving) => self.goal_of_move(at, moving, led, plan),
             None => self.goal(at, led, plan),
@@ -37,7 +37,7 @@ impl Driver {
             let named = |to: Option<NodeId>| to.is_none_or(|to| to == learner);
             let is_wanted = match goal {
                 Goal::Add(to) if named(to) => true,
-                // Where an operator's move waits for a repair, the repair goes on.
+                // A repair in progress continues while an operator's move waits for it.
                 Goal::Add(_) => self.goal(at, led, plan) == Goal::Add(None),
                 _ => false,
             };
@@ -85,7 +85,8 @@ impl Driver {
         }
     }
 
-    /// Proposes a set, unless it or the present one has no live majority: the election that follows could not end.
+    /// Proposes a new replica set, unless it or the current set lacks a live majority. The election that follows could
+    /// then never finish.
     fn change(&self, at: At<'_>, members: Vec<NodeId>, watch: &mut Watch, plan: &mut Plan) {
         let At { state, shard, row, now } = at;
         let can_elect = |set: &[NodeId]| {
@@ -131,18 +132,18 @@ impl Driver {
         if lacks_one { Goal::Add(None) } else { Goal::Nothing }
     }
 
-    /// Whether a member has to be replaced.
     fn must_go(&self, at: At<'_>, node: NodeId) -> bool {
         !at.state.is_active(node) || self.liveness.is_dead_for(node, self.config.grace, at.now)
     }
 
-    /// The shard that is written now, of one of a past incarnation.
+    /// Returns the same shard of the current incarnation, if `shard` belongs to a past one.
     fn present_of(&self, shard: ShardId) -> Option<ShardId> {
         let origin = self.config.home.filter(|home| shard.origin.is_past(*home))?;
         Some(ShardId { origin, ..shard })
     }
 
-    /// The set of a shard of a past incarnation follows that of the one which is written now: who goes is replaced there first.
+    /// A past shard's replica set follows that of the current shard, so a leaving node is replaced in the current shard
+    /// first.
     fn goal_of_the_past(&self, at: At<'_>, present: ShardId, led: Led, target: usize) -> Goal {
         let At { state, row, now, .. } = at;
         let Some(present) = state.shard(present) else { return Goal::Nothing };
@@ -150,13 +151,14 @@ impl Driver {
             return Goal::Add(Some(node));
         }
         let may_go = self.superfluous_of_the_past(at, present, led);
-        // Who has to go and may not is beside those who count: else another one would come and go for ever.
+        // Members that should leave but cannot yet are not counted. Otherwise another replica would be added and
+        // removed forever.
         let is_stuck = |node: &&NodeId| self.must_go(at, **node) && !may_go.contains(node);
         let stuck = row.members.iter().filter(is_stuck).count();
         if row.members.len() - stuck > target.max(present.members.len()) {
             return may_go.first().map_or(Goal::Nothing, |node| Goal::Drop(*node));
         }
-        // Where none of those beside which it should be has room, it is elsewhere until one has.
+        // If the current shard's nodes are full, place the replica elsewhere until one has space.
         let is_shut_out = present.members.iter().any(|node| {
             !row.members.contains(node) && self.is_live(state, *node, now) && self.liveness.is_full(*node)
         });
@@ -164,22 +166,22 @@ impl Driver {
         if is_shut_out && sound < target { Goal::Add(None) } else { Goal::Nothing }
     }
 
-    /// A replica of the present shard that lacks one of the past one: whoever leads the present shard looks its producers up there, and
-    /// takes no publish before it can. Its leader first.
+    /// Returns a member of the current shard that lacks the past shard, preferring its leader. The leader looks up
+    /// producers in the past shard and accepts no publishes until it can.
     fn wanted_beside(&self, at: At<'_>, present: &ShardRow) -> Option<NodeId> {
         let At { state, row, now, .. } = at;
         let lacks = |node: &NodeId| {
             present.members.contains(node) && !row.members.contains(node) && self.has_room(state, *node, now)
         };
-        // A learner that is wanted is not changed for another.
+        // Keep a learner that is already suitable.
         let first = [row.learner, present.elected.map(|elected| elected.node)];
         let mut all = first.into_iter().flatten().chain(present.members.iter().copied());
         all.find(lacks)
     }
 
-    /// Who may be dropped from a past shard's set that is too large, the first of them first: nobody who has the present one, and nobody who is known to hold more
-    /// than a majority has now, unless an operator drains it and it is dead for long. What was committed by the incarnation that is over
-    /// may be on one node alone, whatever a majority of this set says.
+    /// Returns the members that may be removed from an oversized past shard, best choice first. Excludes members of the
+    /// current shard. Also excludes nodes known to hold more than a majority has now, unless they are draining and long
+    /// dead: data committed by the ended incarnation may be on a single node.
     fn superfluous_of_the_past(&self, at: At<'_>, present: &ShardRow, led: Led) -> Vec<NodeId> {
         let At { state, shard, row, now } = at;
         let held = |node: &NodeId| self.config.holders.get(&shard).and_then(|held| held.get(node)).copied();
@@ -198,8 +200,8 @@ impl Driver {
         may_go
     }
 
-    /// Who is dropped from a set that is too large: a draining one, else the longest dead, else one of the fullest node
-    /// that does not lead.
+    /// Chooses the member to remove from an oversized set: a draining one, else the longest dead, else the most loaded
+    /// non-leader.
     fn superfluous(&self, at: At<'_>, led: Led, plan: &mut Plan) -> NodeId {
         let At { state, shard, row, now } = at;
         let load = load(state, plan);
@@ -234,7 +236,7 @@ impl Driver {
     }
 }
 
-/// How many replicas each node has or is getting.
+/// Returns the number of replicas on each node, including learners.
 fn load<'a>(state: &Placement, plan: &'a mut Plan) -> &'a mut BTreeMap<NodeId, usize> {
     plan.load.get_or_insert_with(|| {
         let mut load = BTreeMap::new();

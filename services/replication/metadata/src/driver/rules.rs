@@ -1,12 +1,13 @@
-//! The law of elections that the simulation breaks to show that its checkers notice (`make sim-mutants`); in a build without debug
-//! assertions nothing does.
+//! The election rule that `make sim-mutants` breaks to prove that the simulation's checkers notice. Builds without
+//! debug assertions never break it.
 
 use meridian_types::NodeId;
 use meridian_types::mutant::{self, Mutant};
 
 use crate::placement::ShardRow;
 
-/// Whose majorities an election needs: while a changed set has not settled, that of the one before, too.
+/// Returns the sets that an election needs a majority of: the current set and, until a change has settled, the previous
+/// one.
 pub(super) fn electing_sets(row: &ShardRow) -> impl Iterator<Item = &[NodeId]> {
     let before = row.previous.as_deref().filter(|_| !mutant::is(Mutant::OneMajority));
     std::iter::once(&row.members[..]).chain(before)

@@ -1,4 +1,4 @@
-//! What a driver remembers of one shard, and what one step has gathered.
+//! The driver's per-shard state, and the effects collected during one step.
 
 use std::collections::BTreeMap;
 
@@ -8,43 +8,43 @@ use super::effect::{Effect, Election};
 use super::election::Round;
 use crate::placement::{Change, Placement, ShardRow};
 
-/// The most changes of one command: it must fit a message of the group.
+/// Limited so that a command fits in one Raft message.
 const BATCH: usize = 500;
 
-/// What a driver remembers of a shard. Losing it, with the driver, costs time and never safety.
+/// The driver's state for one shard. Losing it costs time but never safety.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Watch {
     pub flight: Option<Flight>,
     pub round: Option<Round>,
     pub told: Option<Told>,
-    /// Since when the elected node's heartbeats do not show that it leads.
+    /// When the elected node was first seen not leading the shard.
     pub missing_since: Option<Timestamp>,
-    /// How many elected in a row did not lead.
+    /// Number of consecutive elected nodes that failed to lead.
     pub failures: u32,
-    /// Who did not lead although elected in that epoch.
+    /// The node that was elected in this epoch but failed to lead.
     pub avoid: Option<(LeaderEpoch, NodeId)>,
-    /// When a draining leader was last asked to give way.
+    /// When a leadership transfer was last attempted.
     pub transferred: Option<Timestamp>,
 }
 
-/// A change that was proposed. Nothing more is proposed for the shard until its row changes, or the time is up.
+/// A proposed change. Nothing else is proposed for the shard until its row changes or the proposal times out.
 #[derive(Clone, Debug)]
 pub(super) struct Flight {
     pub since: Timestamp,
-    /// The row as it was.
+    /// The shard's row at the time of the proposal.
     pub row: Option<ShardRow>,
-    /// Begins a change of the set.
+    /// Whether the proposal starts a replica set change.
     pub starts: bool,
 }
 
-/// What was told last, and when.
+/// The election result that was last sent to the replicas.
 #[derive(Clone, Debug)]
 pub(super) struct Told {
     pub election: Election,
     pub at: Timestamp,
 }
 
-/// A shard as a step looks at it.
+/// The shard being evaluated, with the state and time of the current step.
 #[derive(Clone, Copy)]
 pub(super) struct At<'a> {
     pub state: &'a Placement,
@@ -53,17 +53,17 @@ pub(super) struct At<'a> {
     pub now: Timestamp,
 }
 
-/// What one step has gathered.
+/// The effects collected during one step.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     changes: Vec<Change>,
     fences: BTreeMap<NodeId, Vec<(ShardId, LeaderEpoch)>>,
     tells: BTreeMap<NodeId, Vec<Election>>,
-    /// Nothing is proposed in this step.
+    /// Whether proposals are suspended in this step.
     paused: bool,
-    /// How many shards change their sets.
+    /// Number of shards whose replica set is changing.
     pub changing: usize,
-    /// How many replicas each node has or is getting; made when first asked for.
+    /// Number of replicas on each node, including learners. Computed on first use.
     pub load: Option<BTreeMap<NodeId, usize>>,
 }
 
@@ -72,7 +72,8 @@ impl Plan {
         Self { paused, ..Self::default() }
     }
 
-    /// Proposes a change of a shard, unless one is in flight or the batch is full. `true`: it is on its way.
+    /// Adds a change to the batch and returns true, unless proposals are paused, the shard has one pending, or the
+    /// batch is full.
     pub fn propose(
         &mut self,
         watch: &mut Watch,

@@ -1,4 +1,4 @@
-//! How a group behaves.
+//! Settings of a Raft group.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use openraft::SnapshotPolicy;
 use super::StartError;
 use crate::store::Member;
 
-/// Called when Raft or its storage failed, with what happened. Must end the process.
+/// Called with the reason when Raft or its storage fails. Must end the process.
 pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Ends the process: what a node passes as [`OnFatal`].
+/// Returns the production [`FatalHandler`], which aborts the process.
 pub fn abort() -> OnFatal {
     Arc::new(|what| {
         tracing::error!(what, "Raft failed; aborting the process");
@@ -21,34 +21,31 @@ pub fn abort() -> OnFatal {
     })
 }
 
-/// A group's settings.
+/// Identity, storage and timing settings of a Raft group.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This node.
+    /// The local node.
     pub node: NodeId,
-    /// Its disk.
+    /// The local node's disk.
     pub disk: DiskUuid,
-    /// The folder for the group's files, of no other use.
+    /// A directory used only for the group's files.
     pub dir: PathBuf,
-    /// Which of the groups of this name, from 1: a region's next incarnation founds its placement anew, and members of the
-    /// one before are not heard.
+    /// Distinguishes groups of the same name, starting at 1. Each incarnation of a region bootstraps a new placement
+    /// group, which rejects messages from the previous one.
     pub generation: u16,
-    /// How often a leader says that it is there.
     pub heartbeat: Duration,
-    /// How long without a leader until an election, at least.
     pub election_min: Duration,
-    /// And at most: each node draws anew between the two.
+    /// Each election timeout is drawn at random between the minimum and this value.
     pub election_max: Duration,
-    /// A snapshot every so many entries.
     pub snapshot_after: u64,
-    /// So many entries are kept although a snapshot has them, so that a node that was away for a while needs none.
+    /// Number of entries retained after a snapshot covers them, so that a node that was briefly down needs no snapshot.
     pub keep_entries: u64,
-    /// Threads of Raft's own runtime, at least 2.
+    /// Worker threads of the Raft runtime, at least 2.
     pub threads: usize,
 }
 
 impl Config {
-    /// The catalog's, over a WAN.
+    /// Defaults for the catalog group, which spans a WAN.
     pub fn catalog(node: NodeId, disk: DiskUuid, dir: impl Into<PathBuf>) -> Self {
         Self {
             node,
@@ -64,7 +61,7 @@ impl Config {
         }
     }
 
-    /// A placement group's, within a region.
+    /// Defaults for a placement group, which stays within a region.
     pub fn placement(node: NodeId, disk: DiskUuid, dir: impl Into<PathBuf>) -> Self {
         Self {
             heartbeat: Duration::from_millis(100),
@@ -90,7 +87,7 @@ impl Config {
             replication_lag_threshold: self.keep_entries.max(2 * self.snapshot_after),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after),
             max_in_snapshot_log_to_keep: self.keep_entries,
-            // Entries that name a leader nobody can win with only disturb the one there is.
+            // Pre-vote stops a candidate that cannot win from disrupting the current leader.
             enable_pre_vote: Some(true),
             // A follower that was restored from a disk snapshot lacks entries that it acknowledged. Without this setting, the leader
             // never sends them again.

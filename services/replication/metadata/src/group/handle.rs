@@ -1,4 +1,4 @@
-//! What the rest of the node uses of a group.
+//! The handle through which the rest of the node uses a Raft group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,13 +19,11 @@ use crate::catalog::{self, Catalog, Change, Command, RefusalCode, Reply};
 use crate::machine::Machine;
 use crate::placement::{self, Placement};
 
-/// The catalog, as the rest of the node uses it.
 pub type CatalogHandle = GroupHandle<Catalog>;
 
-/// A region's placement, as the rest of the node uses it.
 pub type PlacementHandle = GroupHandle<Placement>;
 
-/// A group, from any runtime.
+/// A handle to a Raft group, usable on any runtime.
 pub struct GroupHandle<M: Machine>(pub(super) Arc<Shared<M>>);
 
 impl<M: Machine> Clone for GroupHandle<M> {
@@ -34,43 +32,36 @@ impl<M: Machine> Clone for GroupHandle<M> {
     }
 }
 
-/// What this node is in a group now.
+/// This node's current Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Orders the commands.
     Leader,
-    /// Has a vote.
     Follower,
-    /// Asks for votes.
     Candidate,
-    /// Has a copy and no vote, or was never spoken to.
+    /// Replicates the log without voting, or has not been contacted yet.
     Learner,
-    /// Raft does not run.
+    /// Raft is not running.
     Stopped,
 }
 
-/// How a group stands, as this node sees it.
+/// A group's Raft status, as seen by this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// This node.
+    /// The local node.
     pub node: NodeId,
-    /// What it is.
     pub role: Role,
-    /// Who leads, as far as it knows.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
-    /// The term.
     pub term: u64,
-    /// The index of the last entry in its log.
+    /// Index of the last entry in the local log.
     pub last_index: Option<u64>,
     /// The index of the last entry that is in [`GroupHandle::state`].
     pub applied_index: Option<u64>,
-    /// The index of the last entry in its snapshot.
+    /// Index of the last entry in the local snapshot.
     pub snapshot_index: Option<u64>,
-    /// Who votes.
     pub voters: Vec<NodeId>,
-    /// Who has a copy and no vote.
     pub learners: Vec<NodeId>,
-    /// The voters are being changed: until that is done, it takes a majority of those before as well.
+    /// Whether a membership change is in progress, so that decisions also need a majority of the old voters.
     pub is_changing: bool,
 }
 
@@ -79,22 +70,22 @@ impl<M: Machine> GroupHandle<M> {
         Self(shared)
     }
 
-    /// The last state that this node has applied. At once, whatever Raft does; may be behind.
+    /// Returns the last state that this node has applied. Never blocks, but may be stale.
     pub fn state(&self) -> Arc<M> {
         Arc::clone(&self.0.store.published.version().machine)
     }
 
-    /// How many log entries the state has seen; changes after the state has.
+    /// Watches the number of applied log entries, which is updated after the state.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.0.store.published.applied()
     }
 
-    /// Whether Raft has ever kept anything here: if not, the cluster may not be founded yet.
+    /// Whether Raft has ever stored anything on this node. If not, the cluster may not be bootstrapped yet.
     pub fn is_initialized(&self) -> bool {
         self.0.store.is_initialized()
     }
 
-    /// The cluster that this store belongs to: known a little before the state says so.
+    /// The cluster that this store is bound to, which is known shortly before the state records it.
     pub fn cluster(&self) -> Option<ClusterUuid> {
         self.0.peers.cluster()
     }
@@ -104,25 +95,24 @@ impl<M: Machine> GroupHandle<M> {
         self.0.peers.stray.subscribe()
     }
 
-    /// Has a command, as the machine reads it, ordered and applied.
+    /// Proposes an encoded command and returns the encoded reply.
     ///
     /// # Errors
-    /// [`ProposeError`] where no leader answered in time.
+    /// [`ProposeError`] if no leader responded in time.
     pub async fn propose_bytes(&self, command: Bytes, within: Duration) -> Result<Bytes, ProposeError> {
         let (_, reply) =
             self.run(move |shared| async move { shared.propose(command, within).await }).await??;
         Ok(reply)
     }
 
-    /// Waits until [`GroupHandle::state`] shows all that was answered anywhere before this was called.
+    /// Waits until [`GroupHandle::state`] includes every change acknowledged on any node before this call.
     ///
     /// # Errors
-    /// [`ProposeError`] where no leader with a majority answered in time.
+    /// [`ProposeError`] if no leader with a majority responded in time.
     pub async fn barrier(&self, within: Duration) -> Result<(), ProposeError> {
         self.run(move |shared| async move { shared.barrier(within).await }).await?
     }
 
-    /// How the group stands.
     pub fn status(&self) -> Status {
         let version = self.0.store.published.version();
         let applied_index = version.applied.map(|id| id.index);
@@ -144,7 +134,7 @@ impl<M: Machine> GroupHandle<M> {
                 is_changing,
             };
         };
-        // Cloned at once: the core waits for whoever holds the reference.
+        // Clone immediately, because holding the reference blocks the Raft core.
         let metrics = raft.metrics().borrow_watched().clone();
         Status {
             node: self.0.config.node,
@@ -166,22 +156,22 @@ impl<M: Machine> GroupHandle<M> {
         }
     }
 
-    /// Stops Raft alone, for tests: it answers nobody, asks nobody, and waits for nothing. The state stays.
+    /// Stops only Raft, for tests. The state stays readable.
     pub async fn stop(&self) {
         let _ = self.run(|shared| async move { shared.stop().await }).await;
     }
 
-    /// Starts Raft again after [`GroupHandle::stop`].
+    /// Restarts Raft after [`GroupHandle::stop`].
     ///
     /// # Errors
-    /// [`StartError`] where Raft finds its storage wanting.
+    /// [`StartError`] if Raft rejects its storage.
     pub async fn start(&self) -> Result<(), StartError> {
         self.run(|shared| async move { shared.start().await })
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?
     }
 
-    /// Runs on the group's runtime, whichever the caller is on.
+    /// Runs `work` on the group's runtime.
     pub(super) async fn run<T, F>(&self, work: impl FnOnce(Arc<Shared<M>>) -> F) -> Result<T, ProposeError>
     where
         T: Send + 'static,
@@ -193,17 +183,18 @@ impl<M: Machine> GroupHandle<M> {
 }
 
 impl GroupHandle<Catalog> {
-    /// Has a command ordered and applied, wherever the leader is, and tries again while there is none. The state here
-    /// shows it when this returns. The same [`catalog::RequestId`] again is answered and not repeated.
+    /// Proposes a command through the leader, retrying while there is none. On return the local state includes it. A
+    /// repeated [`catalog::RequestId`] gets the recorded reply.
     ///
     /// # Errors
-    /// [`ProposeError`] where no leader answered in time; a command that the catalog refuses is a [`Reply`].
+    /// [`ProposeError`] if no leader responded in time. A command that the catalog rejects is reported in the
+    /// [`Reply`].
     pub async fn propose(&self, command: Command, within: Duration) -> Result<Reply, ProposeError> {
         Ok(self.propose_counted(command, within).await?.0)
     }
 
     /// Like [`GroupHandle::propose`], and also returns the number of log entries up to and including the command, for
-    /// [`GroupHandle::spread`].
+    /// [`GroupHandle::wait_for_propagation`].
     ///
     /// # Errors
     /// As [`GroupHandle::propose`].
@@ -218,9 +209,9 @@ impl GroupHandle<Catalog> {
         Ok((catalog::reply_from_bytes(&reply)?, index + 1))
     }
 
-    /// Founds the cluster: its nodes become the voters, and the genesis the first command. To be called on one node, the
-    /// lowest of the founders, once it has spoken to all of them; and again after a crash until the state names the
-    /// cluster, with the same genesis or one for [`GroupHandle::cluster`].
+    /// Bootstraps the cluster, with the founders as voters and the genesis as the first command. Call it on the lowest
+    /// founder once that has contacted all others. After a crash, call it again until the state names the cluster, with
+    /// the same genesis or one for [`GroupHandle::cluster`].
     ///
     /// # Errors
     /// [`BootstrapError`].
@@ -236,7 +227,7 @@ impl GroupHandle<Catalog> {
         if !genesis.nodes.iter().any(|node| node.id == me.node && node.disk == me.disk) {
             return Err(BootstrapError::NotAFounder { node: me.node });
         }
-        // A genesis that the catalog would refuse must not make voters.
+        // Validate first, so that an invalid genesis does not initialise the voters.
         let trial = Command::new(meridian_types::Timestamp(0), Change::Genesis(genesis.clone()));
         Catalog::default().apply(trial)?;
         let founders = genesis.nodes.iter().map(|node| (node.id, node.peer_address.clone())).collect();
@@ -254,9 +245,8 @@ impl GroupHandle<Catalog> {
 }
 
 impl GroupHandle<Placement> {
-    /// Founds the region's placement: the nodes that it names become the voters. To be called once the cluster is founded,
-    /// and again after a crash until the state says that it is; on one node, or on several that name the same nodes: each makes the
-    /// same voters of them, and one of them leads.
+    /// Bootstraps the region's placement, with the listed nodes as voters. Call it once the cluster is bootstrapped,
+    /// and again after a crash until the state shows success. Several nodes may call it if they list the same nodes.
     ///
     /// # Errors
     /// [`BootstrapError`].
@@ -269,7 +259,7 @@ impl GroupHandle<Placement> {
             return Err(BootstrapError::NotAFounder { node: me.node });
         }
         let cluster = found.cluster;
-        // What the machine would refuse must not make voters.
+        // Validate first, so that an invalid change does not initialise the voters.
         Placement::default().change(placement::Change::Found(found.clone()))?;
         let members = found.nodes.iter().map(|node| (node.node, node.peer_address.clone())).collect();
         self.run(move |shared| async move { initialize(&shared, cluster, members).await }).await??;
@@ -285,7 +275,7 @@ impl GroupHandle<Placement> {
     }
 }
 
-/// Makes the founders the voters, where that was not done before.
+/// Initialises Raft with the founders as voters, unless it is already initialised.
 async fn initialize<M: Machine>(
     shared: &Shared<M>,
     cluster: ClusterUuid,
@@ -298,7 +288,7 @@ async fn initialize<M: Machine>(
         return Err(ProposeError::Stopped { group: M::GROUP }.into());
     };
     match raft.initialize(members).await {
-        // Done before, by a process that crashed on the way to the founding.
+        // `NotAllowed` means that a process that crashed during bootstrap already initialised Raft.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
         Err(error) => Err(BootstrapError::Raft(error.to_string())),
     }

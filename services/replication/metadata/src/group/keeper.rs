@@ -1,4 +1,4 @@
-//! Keeps a group's members true while this node leads it: executes the steps that [`crate::members`] decides on, one at a
+//! Reconciles a group's membership while this node leads it, by executing the steps from [`crate::members`] one at a
 //! time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,18 +15,17 @@ use super::session::Shared;
 use crate::machine::Machine;
 use crate::members::{Reach, Rule, Seen, Step, Wanted, next};
 
-/// Between two looks.
 const LOOK: Duration = Duration::from_millis(200);
-/// How long one change may take. What is late goes on by itself, and the next look sees how far it is.
+/// A membership change that times out continues in the background, and the next poll sees its progress.
 const CHANGE_WITHIN: Duration = Duration::from_secs(10);
-/// A member that lacks at most so many entries is as good as there.
+/// A member that lags by at most this many entries counts as caught up.
 const WITHIN_REACH: u64 = 64;
 
-/// Names the nodes that a group should have, as they are known now.
+/// Returns the nodes that a group should currently have.
 pub type WantedNodes = Arc<dyn Fn() -> BTreeMap<NodeId, Wanted> + Send + Sync>;
 
 impl<M: Machine> GroupHandle<M> {
-    /// Keeps the group's members what `wanted` says, whenever this node leads it; for ever.
+    /// Moves the membership towards `desired` whenever this node leads the group. Never returns.
     pub async fn keep_members(self, rule: Rule, wanted: WantedNodes) {
         let mut looks = tokio::time::interval(LOOK);
         looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -47,10 +46,10 @@ impl<M: Machine> GroupHandle<M> {
         }
     }
 
-    /// The group as its leader sees it; none while another node leads it, or a change is under way.
+    /// Returns the leader's view of the group. `None` if this node is not the leader or a change is uncommitted.
     pub fn seen(&self) -> Option<Seen> {
         let shared = &self.0;
-        // Cloned at once: the core waits for whoever holds the reference.
+        // Clone immediately, because holding the reference blocks the Raft core.
         let metrics = shared.raft()?.metrics().borrow_watched().clone();
         if metrics.state != ServerState::Leader
             || metrics.membership_config != metrics.committed_membership_config
@@ -93,7 +92,7 @@ impl<M: Machine> Shared<M> {
             Step::Vote(voters) => ChangeMembers::ReplaceAllVoters(voters.into_iter().map(wide).collect()),
             Step::Forget(node) => ChangeMembers::RemoveNodes(BTreeSet::from([wide(node)])),
         };
-        // Who voted and does so no more is no learner either.
+        // `false`: removed voters are not retained as learners.
         match timeout(CHANGE_WITHIN, raft.change_membership(change, false)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),

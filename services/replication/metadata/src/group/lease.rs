@@ -32,7 +32,7 @@ impl<M: Machine> GroupHandle<M> {
         self.lease_duration() / 4
     }
 
-    /// Renews this node's lease for ever.
+    /// Renews this node's lease. Never returns.
     pub async fn keep_lease(self) {
         loop {
             if self.leader().is_some() {
@@ -49,7 +49,8 @@ impl<M: Machine> GroupHandle<M> {
         }
     }
 
-    /// Confirms that the state has every acknowledged change: at once under a lease, and otherwise as [`GroupHandle::sync`].
+    /// Confirms that the state has every acknowledged change: immediately under a lease, and otherwise through
+    /// [`GroupHandle::sync`].
     ///
     /// # Errors
     /// As [`GroupHandle::sync`].
@@ -61,9 +62,9 @@ impl<M: Machine> GroupHandle<M> {
     /// A barrier that does not wait for an election or for the end of an outage.
     ///
     /// # Errors
-    /// At once if the leader is silent or has failed the latest renewal; otherwise when the barrier fails.
+    /// Fails immediately if the leader is unreachable or the latest renewal failed, and otherwise if the barrier fails.
     pub async fn sync(&self) -> Result<(), NotCurrent> {
-        // A leader that has died counts as silent by the time the last lease from it expires.
+        // A dead leader counts as unreachable by the time its last lease expires.
         let silence = self.lease_duration() - self.renewal_interval();
         let outage = async {
             loop {

@@ -1,9 +1,8 @@
-//! A Raft group on this node: openraft behind our own small interface, on a runtime of its own, so that load elsewhere
-//! cannot starve its heartbeats.
+//! A Raft group on this node: openraft behind a small interface, on a dedicated runtime so that other load cannot
+//! starve its heartbeats.
 //!
-//! Flows in: commands, and Raft's messages of the other nodes. Flows out: the machine's versions, at once and whatever
-//! Raft does; replies; barriers. Must never be waited for by publishing, subscribing or mirroring, and must never go on
-//! after a failure of Raft or its storage: that ends the process.
+//! The latest applied state can be read at any time, whatever Raft is doing. Publishing, subscribing and mirroring must
+//! never wait for the group. A failure of Raft or its storage ends the process.
 
 mod config;
 mod handle;
@@ -40,45 +39,45 @@ use crate::placement::Placement;
 use crate::store::{Store, StoreError};
 use session::Shared;
 
-/// The catalog's group.
+/// The Raft group that replicates the catalog.
 pub type CatalogGroup = Group<Catalog>;
-/// The group of a region's placement.
+/// The Raft group that replicates a region's placement.
 pub type PlacementGroup = Group<Placement>;
 
-/// How long the runtime's last tasks may take to end.
+/// How long to wait for the runtime's remaining tasks on close.
 const SHUTDOWN: Duration = Duration::from_secs(5);
 
-/// Why a group does not start.
+/// An error from starting a group.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// What is stored, or the disk.
+    /// The stored data is invalid, or the disk failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Settings that contradict each other.
+    /// The settings are inconsistent.
     #[error("invalid Raft settings: {0}")]
     Config(String),
-    /// The system gave no threads.
+    /// The runtime's threads could not be spawned.
     #[error("cannot start Raft threads: {0}")]
     Threads(std::io::Error),
-    /// Raft itself.
+    /// openraft failed to start.
     #[error("cannot start Raft: {0}")]
     Raft(String),
 }
 
-/// A running group. Dropping it stops Raft at once, as a crash would; [`Group::close`] does it in order.
+/// A running Raft group. Dropping it stops Raft abruptly, like a crash; [`Group::close`] stops it gracefully.
 pub struct Group<M: Machine> {
     shared: Arc<Shared<M>>,
     runtime: Option<Runtime>,
 }
 
 impl<M: Machine> Group<M> {
-    /// Opens the store and starts Raft. The state is there when this returns, with or without a quorum.
+    /// Opens the store and starts Raft. The state is readable on return, even without a quorum.
     ///
-    /// `channels` reaches the other nodes. `on_fatal` is called once, when Raft or its storage fails: it must end the
-    /// process ([`abort`] does), for what the disk has is then not known.
+    /// `on_fatal` is called once if Raft or its storage fails. It must end the process, as [`abort`] does, because the
+    /// disk's contents are then unknown.
     ///
     /// # Errors
-    /// [`StartError`]; nothing that was stored is changed then.
+    /// [`StartError`]. The stored data is then unchanged.
     pub async fn start(
         config: Config,
         channels: Arc<dyn PeerChannels>,
@@ -109,17 +108,17 @@ impl<M: Machine> Group<M> {
         Ok(Self { shared: started?, runtime: starting.0.take() })
     }
 
-    /// What the rest of the node uses. Cheap to clone, and good on any runtime.
+    /// Returns a handle that is cheap to clone and usable on any runtime.
     pub fn handle(&self) -> GroupHandle<M> {
         GroupHandle::new(Arc::clone(&self.shared))
     }
 
-    /// What answers the other nodes.
+    /// Returns the server for the other nodes' Raft RPCs.
     pub fn server(&self) -> RaftServer<M> {
         RaftServer::new(self.handle())
     }
 
-    /// Stops Raft and lets go of the files. Handles go on serving the last state.
+    /// Stops Raft and closes the files. Handles keep serving the last state.
     pub async fn close(mut self) {
         self.handle().stop().await;
         self.shared.store.disk.close();
@@ -136,7 +135,7 @@ impl<M: Machine> Drop for Group<M> {
     }
 }
 
-/// A runtime must not be dropped where tasks run.
+/// Shuts the runtime down in the background, because dropping a runtime in async context panics.
 struct RuntimeGuard(Option<Runtime>);
 
 impl Drop for RuntimeGuard {

@@ -1,4 +1,4 @@
-//! The client side of `RaftService`, as openraft wants it.
+//! Implements openraft's network traits with a `RaftService` client.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -24,18 +24,16 @@ use crate::raft::{
     vote_from_wire, vote_to_wire,
 };
 
-/// A snapshot travels in pieces of so many bytes.
 const PIECE: usize = 512 * 1024;
 
-/// Makes one [`Peer`] for each node that Raft talks to.
+/// Creates a [`Peer`] for each node that Raft talks to.
 pub(super) struct Network<M> {
     peers: Arc<Peers<M>>,
     append_within: Duration,
 }
 
 impl<M> Network<M> {
-    /// `append_within`: how long an answer to an append is waited for. openraft would wait for a heartbeat's time, in which
-    /// none comes back from far away.
+    /// `append_timeout` replaces openraft's default of one heartbeat interval, which is too short for a remote region.
     pub(super) fn new(peers: Arc<Peers<M>>, append_within: Duration) -> Self {
         Self { peers, append_within }
     }
@@ -49,7 +47,7 @@ impl<M: Machine> RaftNetworkFactory<TypeConfig> for Network<M> {
     }
 }
 
-/// One node, as Raft talks to it.
+/// The Raft client for one other node.
 pub(super) struct Peer<M> {
     peers: Arc<Peers<M>>,
     target: u64,
@@ -186,7 +184,7 @@ impl<M: Machine> RaftNetworkV2<TypeConfig> for Peer<M> {
     }
 }
 
-/// Waits before it is tried again.
+/// Creates an error that makes openraft back off before retrying.
 fn unreachable(error: impl ToString) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(error))
 }

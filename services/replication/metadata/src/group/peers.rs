@@ -1,4 +1,4 @@
-//! The other nodes, and how messages to and from them are checked.
+//! Connects to the other nodes, and builds and validates the headers of Raft messages.
 
 use std::sync::Arc;
 
@@ -15,37 +15,35 @@ use super::stray::StrayMessage;
 use crate::machine::Machine;
 use crate::store::{Member, Store};
 
-/// The largest message: more than any batch of entries, commands being bounded, and than a snapshot's piece.
+/// Larger than any snapshot chunk and any batch of entries, since commands are bounded.
 pub(super) const MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 
-/// Reaches the peer listeners of other nodes. A group asks for channels on its own runtime alone, and a connection lives on the
-/// runtime where its channel was made: so these are to be made for the group, and shared with nothing that runs elsewhere.
+/// Provides channels to the peer listeners of other nodes. A connection runs on the runtime that created its channel,
+/// and a group requests channels only on its own runtime. So each group needs its own instance.
 pub trait PeerChannels: Send + Sync + 'static {
-    /// A channel to a node, made now or before. Does not wait until it is connected.
+    /// Returns a new or cached channel to a node, without waiting for it to connect.
     ///
     /// # Errors
-    /// [`NoChannel`] where the node's address is not known.
+    /// [`ConnectError`] if the node's address is unknown.
     fn channel(&self, node: NodeId) -> Result<Channel, NoChannel>;
 
-    /// A connection of its own to the peer listener of a node at one address, and no other: to see whether it leads there. Only what
-    /// knows how nodes are dialled can do that.
+    /// Opens a dedicated connection to exactly `address`, to check that it reaches `node`. The default implementation
+    /// fails.
     fn connect_at(&self, node: NodeId, address: &str) -> BoxFuture<'static, Result<Channel, NoChannel>> {
         let why = format!("connecting to the single address {address} is not supported here");
         Box::pin(std::future::ready(Err(NoChannel { node, why })))
     }
 }
 
-/// Why there is no channel to a node.
+/// An error from getting a channel to a node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot connect to node {node}: {why}")]
 pub struct NoChannel {
-    /// Which node.
     pub node: NodeId,
-    /// Why.
     pub why: String,
 }
 
-/// Who this node is to the others, and they to it.
+/// The local node's identity and its channels to the other members.
 pub(super) struct Peers<M> {
     me: Member,
     generation: u16,
@@ -64,7 +62,7 @@ impl<M: Machine> Peers<M> {
         self.me.node
     }
 
-    /// The cluster: what the machine says, and before it says anything what the store was bound to.
+    /// The cluster recorded in the state machine or, before bootstrap, the one that the store is bound to.
     pub(super) fn cluster(&self) -> Option<ClusterUuid> {
         self.store.published.version().machine.cluster().or_else(|| self.store.cluster())
     }
@@ -86,7 +84,7 @@ impl<M: Machine> Peers<M> {
             from_disk: self.me.disk.to_string(),
             to_node: to.0,
             to_disk: to_disk.map_or_else(String::new, |disk| disk.to_string()),
-            // As builds that know no other say it.
+            // Generation 1 is sent as 0, as builds without generations do.
             generation: if self.generation == 1 { 0 } else { u32::from(self.generation) },
             founded_at_ms: machine.founded_at().map_or(0, |at| at.0),
         }
@@ -104,7 +102,8 @@ impl<M: Machine> Peers<M> {
         }
     }
 
-    /// Who speaks. A fresh node binds itself to the first cluster that speaks to it.
+    /// Validates a message header and returns the sender. A fresh node binds itself to the first cluster that contacts
+    /// it.
     pub(super) fn check(&self, header: Option<&RaftHeader>) -> Result<NodeId, ApiError> {
         let refuse = |message: String| Err(ApiError::new(Reason::PeerRefused, message));
         let Some(header) = header else { return refuse("the Raft message has no header".into()) };
@@ -141,8 +140,8 @@ impl<M: Machine> Peers<M> {
             ));
         }
         let from = NodeId(header.from_node);
-        // What a removed node says counts no more, in whatever term it thinks it is; but for as long as it is a member its
-        // voice may be needed to do without it.
+        // Reject a removed node, whatever its term. While it is still a Raft member, though, its vote may be needed to
+        // commit its removal.
         let version = self.store.published.version();
         let is_member = version.membership.nodes().any(|(id, _)| *id == u64::from(from.0));
         if version.machine.is_removed(from) && !is_member {

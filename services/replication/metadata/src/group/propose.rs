@@ -1,4 +1,4 @@
-//! Asking the leader, wherever it is, until it answers or the time is up.
+//! Sends commands and barriers to the leader, retrying until it responds or the timeout expires.
 
 use std::time::Duration;
 
@@ -19,53 +19,43 @@ use crate::machine::{Machine, Unsupported};
 use crate::raft::CommandBytes;
 use crate::store::StoreError;
 
-/// Between two tries.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Why a command or a barrier got no answer.
+/// An error from proposing a command or running a barrier.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Raft is stopped on this node.
     #[error("the {group} group is stopped on this node")]
     Stopped {
-        /// Which group.
         group: &'static str,
     },
-    /// No leader took it: it was not done.
+    /// No leader accepted the request, so it had no effect.
     #[error(
         "the {group} group has no reachable leader after {waited:?} ({last}); a majority of its voters \
          must be running and able to reach each other. Nothing was changed"
     )]
     NoLeader {
-        /// Which group.
         group: &'static str,
-        /// How long was tried.
         waited: Duration,
-        /// What the last try came to.
         last: String,
     },
-    /// A leader may have taken it: whether it was or will be done is not known.
+    /// A leader may have accepted the command, so it may still be applied.
     #[error(
         "the {group} group did not respond within {waited:?} ({last}); the change may still have been \
          applied: retry with the same request id, or check the current state"
     )]
     Unknown {
-        /// Which group.
         group: &'static str,
-        /// How long was tried.
         waited: Duration,
-        /// What the last try came to.
         last: String,
     },
     /// This build does not know the command.
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
-    /// The command is too large to be logged.
+    /// The command is too large for the log.
     #[error("the command has {bytes} bytes; the maximum is {most}")]
     TooLarge {
-        /// How large it is.
         bytes: usize,
-        /// How large it may be.
         most: usize,
     },
 }
@@ -86,55 +76,52 @@ impl From<ProposeError> for ApiError {
     }
 }
 
-/// Why a cluster was not founded.
+/// An error from bootstrapping a cluster or region.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// The genesis does not name this node as it is.
+    /// The bootstrap configuration does not list this node with its disk.
     #[error("the bootstrap configuration does not list node {node} with its configured disk and address")]
     NotAFounder {
-        /// This node.
+        /// The local node.
         node: NodeId,
     },
-    /// The store belongs to a cluster already, or the disk failed.
+    /// The store already belongs to another cluster, or the disk failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Raft refused.
     #[error("Raft rejected the initial members: {0}")]
     Raft(String),
-    /// No quorum answered.
+    /// No quorum responded.
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// The catalog refused.
     #[error("the catalog rejected the bootstrap configuration: {0}")]
     Refused(#[from] Refusal),
-    /// Placement refused.
     #[error("the placement group refused to bootstrap the region: {0}")]
     Placement(#[from] crate::placement::Refusal),
 }
 
-/// What one try came to.
+/// The result of one attempt to reach the leader.
 pub(super) enum Attempt<T> {
     Done(T),
-    /// Not the leader; the one it knows, if any.
+    /// The target is not the leader. Holds the leader that it knows of, if any.
     NotLeader(Option<NodeId>),
-    /// Nothing was logged.
+    /// The attempt failed before anything was logged.
     Failed(String),
-    /// It may have been logged.
+    /// The attempt failed, but the command may have been logged.
     Unknown(String),
 }
 
-/// What is asked of the leader.
+/// A request that only the leader can serve.
 #[derive(Clone)]
 enum Request {
     Command(Bytes),
     Barrier,
 }
 
-/// The leader's answer: how far to have applied, and the reply to a command.
+/// The log index to wait for, and the reply if the request was a command.
 type Answer = (u64, Bytes);
 
 impl<M: Machine> Shared<M> {
-    /// Has a command ordered and applied. The state here shows it when this returns. Returns the command's log index and the reply.
+    /// Proposes a command and waits until the local state includes it. Returns the command's log index and the reply.
     pub(super) async fn propose(&self, command: Bytes, within: Duration) -> Result<Answer, ProposeError> {
         M::check(&command)?;
         let most = M::most_bytes(&command);
@@ -143,12 +130,12 @@ impl<M: Machine> Shared<M> {
         }
         let deadline = Instant::now() + within;
         let (index, reply) = self.ask(Request::Command(command), within, deadline).await?;
-        // It is done; that this copy does not show it yet, the time being up, is no failure.
+        // The command is committed, so a timeout while waiting for the local replica is not an error.
         let _ = self.applied(index, deadline).await;
         Ok((index, reply))
     }
 
-    /// Waits until the state here shows all that was answered anywhere before.
+    /// Waits until the local state includes every change acknowledged before this call.
     pub(super) async fn barrier(&self, within: Duration) -> Result<(), ProposeError> {
         let deadline = Instant::now() + within;
         let (index, _) = self.ask(Request::Barrier, within, deadline).await?;
@@ -191,7 +178,7 @@ impl<M: Machine> Shared<M> {
                     if let Some(leader) = leader {
                         last = format!("node {leader} is no longer the leader");
                     }
-                    // At once to the one it names, but no ping-pong between two that each name the other.
+                    // Follow one redirect only, so that two nodes that name each other cause no loop.
                     hint = better.filter(|_| leader.is_some() && leader == leader_of(&raft));
                 }
                 Attempt::Failed(what) => last = what,
@@ -221,7 +208,7 @@ impl<M: Machine> Shared<M> {
         }
     }
 
-    /// Proposes to the Raft on this node, which answers only as the leader.
+    /// Proposes to the local Raft instance, which succeeds only on the leader.
     pub(super) async fn propose_here(
         &self,
         raft: &GroupRaft<M>,
@@ -242,7 +229,7 @@ impl<M: Machine> Shared<M> {
         }
     }
 
-    /// How far to have applied to see all that was answered before; only the leader knows.
+    /// Returns the index that a linearizable read must wait for. Succeeds only on the leader.
     pub(super) async fn read_index_here(&self, raft: &GroupRaft<M>, deadline: Instant) -> Attempt<u64> {
         match timeout_at(deadline, raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
             Err(_) => {
@@ -261,7 +248,7 @@ impl<M: Machine> Shared<M> {
             Ok(client) => client,
             Err(error) => return Attempt::Failed(error.to_string()),
         };
-        // A leader that is silent for an election's time is no longer one.
+        // A leader that does not respond within an election timeout has been replaced.
         let deadline = deadline.min(Instant::now() + self.config.election_max);
         let left = deadline.saturating_duration_since(Instant::now());
         let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);

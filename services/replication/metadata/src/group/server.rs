@@ -1,6 +1,5 @@
-//! The server side of `RaftService`, on the peer listener: finds the group that is meant, and answers on that group's own
-//! runtime, from the check of who speaks to the reply. Only the connection, with all else that comes over it, is the
-//! listener's.
+//! Serves `RaftService` on the peer listener. Each request is routed to its group, then validated and handled on that
+//! group's runtime. Only the connection runs on the listener's runtime.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,12 +30,12 @@ use crate::raft::{
     vote_to_wire,
 };
 
-/// The largest snapshot that is taken in: it is held in memory until it is whole.
+/// Limited because an incoming snapshot is buffered in memory until it is complete.
 const SNAPSHOT_BYTES: u64 = 1024 * 1024 * 1024;
-/// The longest that a caller may have this node wait for it.
+/// Upper bound on the timeout that a caller can request.
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
-/// Answers the other nodes of a group.
+/// Handles the Raft RPCs of one group.
 pub struct RaftServer<M: Machine>(GroupHandle<M>);
 
 impl<M: Machine> Clone for RaftServer<M> {
@@ -74,7 +73,7 @@ fn failed(error: impl std::fmt::Display) -> Status {
     ApiError::new(Reason::NotReady, format!("Raft on this node: {error}")).into()
 }
 
-/// Raft, for a caller that is who it says it is.
+/// Validates the caller's header and returns the running Raft instance.
 fn admit<M: Machine>(shared: &Shared<M>, header: Option<&v1::RaftHeader>) -> Result<GroupRaft<M>, Status> {
     let raft = shared.raft().ok_or_else(stopped::<M>)?;
     shared.peers.check(header)?;
@@ -247,7 +246,7 @@ impl<M: Machine> RaftServer<M> {
     }
 }
 
-/// Answers for all of a node's groups, each by its name in the message's header.
+/// Routes each Raft RPC to the group named in its header.
 #[derive(Clone)]
 pub struct RaftServers {
     catalog: RaftServer<Catalog>,
@@ -255,15 +254,15 @@ pub struct RaftServers {
 }
 
 impl RaftServers {
-    /// For these.
     pub fn new(catalog: RaftServer<Catalog>, placement: Option<RaftServer<Placement>>) -> Self {
         Self { catalog, placement }
     }
 
-    /// The placement group, if a message is for that. One for a group that is not here is refused by the catalog's check.
+    /// Returns the placement server if the message is addressed to it. A message for a group that this node lacks fails
+    /// the catalog's header check.
     ///
     /// # Errors
-    /// The message says that it is from another node than its connection.
+    /// Fails if the header names a different sender than the connection.
     fn placement(
         &self,
         header: Option<&v1::RaftHeader>,
@@ -274,7 +273,7 @@ impl RaftServers {
         Ok(self.placement.as_ref().filter(|_| header.group == Placement::GROUP))
     }
 
-    /// The tonic service, with room for Raft's messages.
+    /// Returns the tonic service, with size limits raised for Raft messages.
     pub fn into_service(self) -> RaftServiceServer<Self> {
         RaftServiceServer::new(self)
             .max_decoding_message_size(MESSAGE_BYTES)
@@ -359,7 +358,7 @@ impl RaftService for RaftServers {
     }
 }
 
-/// A snapshot's bytes, as long and as whole as its head says.
+/// Receives a snapshot and verifies its length and checksum against `begin`.
 async fn receive(
     chunks: &mut Streaming<v1::RaftSnapshotChunk>,
     begin: &v1::RaftSnapshotBegin,

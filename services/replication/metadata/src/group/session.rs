@@ -1,4 +1,4 @@
-//! One life of Raft after another on the same store: a switch stops Raft alone, the state stays.
+//! Starts and stops Raft sessions on one store. The state stays readable while Raft is stopped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,19 +20,18 @@ use crate::machine::Machine;
 use crate::raft::TypeConfig;
 use crate::store::{MachineStore, Store};
 
-/// openraft, with our machine.
 pub(super) type GroupRaft<M> = Raft<TypeConfig, MachineStore<M>>;
 
-/// What every handle shares.
+/// State shared by all handles of a group.
 pub(super) struct Shared<M: Machine> {
     pub config: Config,
     pub store: Store<M>,
     pub peers: Arc<Peers<M>>,
     pub runtime: Handle,
-    /// One snapshot at a time is taken in, for each is held in memory until it is whole.
+    /// Allows one incoming snapshot at a time, because each is buffered in memory.
     pub installing: Semaphore,
-    /// Whose messages Raft last took as its leader's, and when. Raft itself names a leader for as long as it knows of no later
-    /// vote, which may be for ever.
+    /// The leader whose append was last accepted, and when. Raft's own metrics name a leader until it sees a later
+    /// vote, which may never happen.
     pub followed: parking_lot::Mutex<Option<(NodeId, Instant)>>,
     pub lease: parking_lot::Mutex<Lease>,
     on_fatal: OnFatal,
@@ -50,7 +49,7 @@ pub(super) struct Lease {
 
 struct Session<M: Machine> {
     raft: GroupRaft<M>,
-    /// Set before Raft is stopped on purpose.
+    /// Set before Raft is stopped deliberately.
     ending: Arc<AtomicBool>,
 }
 
@@ -77,12 +76,12 @@ impl<M: Machine> Shared<M> {
         })
     }
 
-    /// Raft, unless it is stopped.
+    /// Returns the Raft instance, or `None` if it is stopped.
     pub(super) fn raft(&self) -> Option<GroupRaft<M>> {
         self.session.load().as_ref().map(|session| session.raft.clone())
     }
 
-    /// Starts Raft where it is stopped. Must run on the group's runtime.
+    /// Starts Raft if it is stopped. Must run on the group's runtime.
     pub(super) async fn start(&self) -> Result<(), StartError> {
         let _switch = self.switch.lock().await;
         if self.session.load().is_some() {
@@ -111,7 +110,7 @@ impl<M: Machine> Shared<M> {
         }
     }
 
-    /// The runtime is about to go: what ends now ends on purpose.
+    /// Marks the session as stopping, so that the imminent runtime shutdown is not reported as a failure.
     pub(super) fn abandon(&self) {
         if let Some(session) = self.session.swap(None) {
             session.ending.store(true, Ordering::SeqCst);
@@ -125,7 +124,7 @@ async fn watch<M: Machine>(raft: GroupRaft<M>, ending: Arc<AtomicBool>, on_fatal
     drop(raft);
     let mut logged = None;
     let what = loop {
-        // Cloned at once: the core waits for whoever holds the reference.
+        // Clone immediately, because holding the reference blocks the Raft core.
         let (running, leader, term) = {
             let metrics = metrics.borrow_watched();
             (metrics.running_state.clone(), metrics.current_leader, metrics.current_term)

@@ -1,4 +1,4 @@
-//! Seeing to it that others know what this node knows: whoever was told of a change finds it everywhere in reach.
+//! Waits until other nodes have applied a change, so that a client sees its own write on every reachable node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,19 +13,18 @@ use super::handle::GroupHandle;
 use super::session::Shared;
 use crate::machine::Machine;
 
-/// Between two questions to a node.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long a node is asked at once: a connection that says nothing may be replaced by then.
+/// Timeout of one request to a node. A stalled connection may have been replaced by then.
 const ATTEMPT: Duration = Duration::from_secs(1);
-/// What the question and its answer may take on their way.
+/// Extra time allowed for the network round trip.
 const ON_THE_WAY: Duration = Duration::from_secs(1);
-/// A node that nothing reaches for so long is out of reach: a connection that broke is up again by then.
+/// A node is unreachable after failing for this long, which is enough for a broken connection to be re-established.
 const OUT_OF_REACH: Duration = Duration::from_secs(1);
-/// What a node of an earlier build, which cannot be asked, is given to hear of a change as it hears of all others.
+/// Fixed time given to an older build, which lacks the catch-up RPC, to apply a change.
 const UNASKED: Duration = Duration::from_secs(1);
 
 impl<M: Machine> Shared<M> {
-    /// Whether a node says in time that it has applied so many entries.
+    /// Whether `node` confirms before `deadline` that it has applied `entries` log entries.
     async fn has_applied(&self, node: NodeId, entries: u64, deadline: Instant) -> bool {
         if node == self.config.node {
             return self.caught_up(entries, deadline).await >= entries;
@@ -41,7 +40,7 @@ impl<M: Machine> Shared<M> {
                     sleep(UNASKED.min(left)).await;
                     return false;
                 }
-                // It may only be slow.
+                // The node may only be slow.
                 Err(status) if status.code() == Code::DeadlineExceeded => {}
                 Err(status) => {
                     let why = status.message();
@@ -58,7 +57,7 @@ impl<M: Machine> Shared<M> {
         }
     }
 
-    /// How many entries a node has applied, once it is so many or that time is up.
+    /// Waits up to `wait` for `node` to apply `entries` log entries, and returns how many it has applied.
     async fn ask_how_far(&self, node: NodeId, entries: u64, within: Duration) -> Result<u64, Status> {
         let mut client = self.peers.client(node).map_err(|error| Status::unavailable(error.to_string()))?;
         let timeout_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
@@ -69,7 +68,8 @@ impl<M: Machine> Shared<M> {
         }
     }
 
-    /// Waits until this node has applied so many entries; how many it has then.
+    /// Waits until this node has applied `entries` log entries or `deadline` passes, and returns how many it has
+    /// applied.
     pub(super) async fn caught_up(&self, entries: u64, deadline: Instant) -> u64 {
         let mut applied = self.store.published.applied();
         let _ = timeout_at(deadline, applied.wait_for(|count| *count >= entries)).await;
@@ -95,7 +95,7 @@ impl<M: Machine> GroupHandle<M> {
             });
             join_all(answers).await.into_iter().flatten().collect()
         });
-        // Raft was stopped here: nobody was heard.
+        // If the local group has stopped, no node has confirmed.
         spread.await.unwrap_or(nodes)
     }
 }

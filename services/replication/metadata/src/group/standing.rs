@@ -1,4 +1,5 @@
-//! How a group looks from one of its nodes: for what must be known when nobody leads, and so nothing can be ordered.
+//! Reports a group's voters and leader as one node sees them. This works without a leader, when nothing can be
+//! committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,13 +15,14 @@ use super::session::{GroupRaft, Shared};
 use crate::machine::Machine;
 use crate::members::Standing;
 
-/// A leader that has been silent for so long, or unanswered by a majority, leads nobody: Raft's own word may be old.
+/// A leader counts only if it was in contact, or had a quorum, within this time. Raft's own metrics may be stale.
 const LATELY: Duration = Duration::from_secs(3);
-/// How long others are asked for a sign of life on behalf of somebody who waits a little longer.
+/// Timeout for probing nodes on behalf of a caller, which waits slightly longer.
 pub(super) const PROBE_WITHIN: Duration = Duration::from_secs(2);
 
 impl<M: Machine> Shared<M> {
-    /// How the group looks from here. A leader is one that a majority has answered lately, or that has spoken lately.
+    /// Returns the local view of the group. A leader is reported only if it recently had a quorum or contacted this
+    /// node.
     pub(super) fn standing(&self, raft: &GroupRaft<M>) -> Standing {
         self.standing_within(raft, LATELY)
     }
@@ -41,7 +43,7 @@ impl<M: Machine> Shared<M> {
 }
 
 impl<M: Machine> Shared<M> {
-    /// Those that answer.
+    /// Returns those of `nodes` that respond within `timeout`.
     pub(super) async fn probe(&self, nodes: &BTreeSet<NodeId>, within: Duration) -> Vec<NodeId> {
         let asked = nodes.iter().map(|node| async move {
             let lives =
@@ -65,7 +67,7 @@ impl<M: Machine> Shared<M> {
 }
 
 impl<M: Machine> GroupHandle<M> {
-    /// Who leads, as this node has heard lately. At once, whatever Raft does.
+    /// Returns the leader, if it was recently in contact. Never blocks.
     pub fn leader(&self) -> Option<NodeId> {
         self.leader_within(LATELY)
     }
@@ -73,13 +75,13 @@ impl<M: Machine> GroupHandle<M> {
     /// The leader, if it has shown within `window` that it leads.
     pub(super) fn leader_within(&self, window: Duration) -> Option<NodeId> {
         let heard = self.0.raft().and_then(|raft| self.0.standing_within(&raft, window).leader);
-        // Who votes alone waits for nobody's answers.
+        // A sole voter needs no acknowledgements.
         let status = self.status();
         let is_alone = status.role == Role::Leader && status.voters == [status.node];
         heard.or(is_alone.then_some(status.node))
     }
 
-    /// How the group looks from a node, this one or another; none: that does not answer in time.
+    /// Returns the view of the group from `node`, which may be this node. `None` if it does not respond in time.
     pub async fn standing_of(&self, node: NodeId, within: Duration) -> Option<Standing> {
         let asked = self.run(move |shared| async move {
             if node == shared.config.node {
@@ -90,8 +92,8 @@ impl<M: Machine> GroupHandle<M> {
         asked.await.ok().flatten()
     }
 
-    /// Which of `suspects` anybody hears, and who does: this node and each of `witnesses` dial them. A node is dead to the
-    /// cluster only if nobody does.
+    /// Probes `suspects` from this node and from each of `witnesses`, and maps each reachable suspect to a node that
+    /// reached it. A node counts as dead only if no node reaches it.
     pub async fn heard(
         &self,
         suspects: BTreeSet<NodeId>,

@@ -1,25 +1,26 @@
-//! Raft messages that were meant for another disk. They prove that a founded cluster exists and expects another node at this
-//! node's address.
+//! Raft messages that were meant for another disk. They prove that a bootstrapped cluster exists and expects another
+//! node at this node's address.
 
 use meridian_types::{ClusterUuid, NodeId, Timestamp};
 
-/// The sender and addressee of a refused message that named another disk.
+/// The sender and addressee of a rejected message that named another disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StrayMessage {
     /// The sender's cluster.
     pub cluster: ClusterUuid,
-    /// When that cluster was founded. Release 0.2.0 and earlier do not send it.
+    /// When that cluster was bootstrapped. Release 0.2.0 and earlier do not send it.
     pub founded_at: Option<Timestamp>,
-    /// The sender.
     pub from: NodeId,
     /// The node that the message was meant for.
     pub to: NodeId,
 }
 
 impl StrayMessage {
-    /// Whether the sender belongs to an earlier founding of `cluster` than node `me`, whose founding was at `founded_at`.
+    /// Whether the sender belongs to an earlier bootstrap of `cluster` than the local node's, which was at
+    /// `bootstrapped_at`.
     pub fn is_from_earlier_founding(&self, cluster: ClusterUuid, founded_at: Timestamp, me: NodeId) -> bool {
-        // Within one founding a node id never changes its disk, so a sender that knows `me` by another disk is of another founding.
+        // A node id never changes its disk within one bootstrap, so a sender that knows this node by another disk is
+        // from a different one.
         self.cluster == cluster && self.founded_at.map_or(self.to == me, |theirs| theirs < founded_at)
     }
 }

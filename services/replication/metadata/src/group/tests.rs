@@ -1,4 +1,4 @@
-//! What only shows from inside: a failing disk ends the process.
+//! Tests that need the group's internals, such as injecting a disk failure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,8 +1,7 @@
-//! Who copies a Raft group's log, and who votes: the next step from how it is to how it should be.
+//! Computes the next step that moves a Raft group's voters and learners towards the desired membership.
 //!
-//! Flows in: the nodes that the group should have, and how its leader sees its members. Flows out: one step. Must never
-//! wait for a node that is not there: a set of voters is only changed to one of which more than half answer, and a node
-//! only becomes a voter once it has the log.
+//! A step never depends on an unreachable node: a new voter set must have a reachable majority, and a node becomes a
+//! voter only once it has caught up.
 
 mod standing;
 #[cfg(test)]
@@ -15,18 +14,18 @@ use meridian_types::{NodeId, RegionId, listed};
 
 pub use standing::Standing;
 
-/// How many nodes vote.
+/// Determines how many nodes of a group vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// Of the catalog: three of each region, one of each where there are five regions or more. Those that vote go on
-    /// doing so until they are removed: the founders may be more.
+    /// Three voters per region, or one if there are five regions or more. Existing voters keep their vote until they
+    /// are removed, so founders can exceed this.
     Catalog,
-    /// Of a region's placement: five, and the founders.
+    /// Five voters, or all founders if there are more.
     Placement,
 }
 
 impl Rule {
-    /// How many of a region vote, of so many regions.
+    /// Returns the number of voters per region in a group that spans `regions` regions.
     fn of_region(self, regions: usize) -> usize {
         match self {
             Self::Catalog if regions >= 5 => 1,
@@ -39,31 +38,28 @@ impl Rule {
 /// A node that the group should have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// Where it is.
     pub region: RegionId,
-    /// Its peer address.
+    /// The node's peer address.
     pub address: String,
 }
 
-/// How the group's leader sees a member.
+/// A member's state, as seen by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// It does not answer.
     Silent,
-    /// It answers, and lacks much of the log.
+    /// Reachable, but far behind on the log.
     Behind,
-    /// It answers, and has the log, or nearly.
+    /// Reachable, and at or near the end of the log.
     There,
 }
 
-/// How the group's leader sees the group.
+/// The group's membership, as seen by the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// Who votes.
     pub voters: BTreeSet<NodeId>,
-    /// Every member, voters and learners, the leader among them.
+    /// All voters and learners, including the leader.
     pub members: BTreeMap<NodeId, Reach>,
-    /// Two sets of voters count, because a change was cut short.
+    /// Whether an interrupted change left the group in joint consensus.
     pub is_joint: bool,
 }
 
@@ -72,22 +68,19 @@ impl Seen {
         self.members.get(&node) == Some(&reach)
     }
 
-    /// Whether a member has the log.
     pub fn is_there(&self, node: NodeId) -> bool {
         self.is(node, Reach::There)
     }
 }
 
-/// What to do next.
+/// One membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Go through with the change that was cut short.
+    /// Completes an interrupted change.
     Settle,
-    /// Have a node copy the log.
     Learn(NodeId),
-    /// Have these vote, and no others.
+    /// Replaces the voter set.
     Vote(BTreeSet<NodeId>),
-    /// Have a learner copy the log no more.
     Forget(NodeId),
 }
 
@@ -102,9 +95,9 @@ impl fmt::Display for Step {
     }
 }
 
-/// The next step, if there is something to do that can be done now.
+/// Returns the next membership change, or `None` if none is needed or possible now.
 pub fn next(rule: Rule, wanted: &BTreeMap<NodeId, Wanted>, seen: &Seen) -> Option<Step> {
-    // Before the group's machine knows anybody.
+    // The state machine has no nodes yet.
     if wanted.is_empty() {
         return None;
     }
@@ -123,8 +116,9 @@ pub fn next(rule: Rule, wanted: &BTreeMap<NodeId, Wanted>, seen: &Seen) -> Optio
     seen.members.keys().find(gone).map(|node| Step::Forget(*node))
 }
 
-/// Who should vote: who does, but for those that are gone, and as many of the others as the rule allows, such that their
-/// number is odd, for an even set lets no more of them fail, and that no region of three or more has half of them.
+/// Returns the current voters that are still desired, plus as many caught-up nodes as the policy allows. Nodes are
+/// added only if the count becomes odd, since an even set tolerates no more failures, and if no region out of three or
+/// more gains half of the votes.
 fn voters(rule: Rule, wanted: &BTreeMap<NodeId, Wanted>, seen: &Seen) -> BTreeSet<NodeId> {
     let regions: BTreeSet<RegionId> = wanted.values().map(|node| node.region).collect();
     let most = rule.of_region(regions.len());
@@ -141,7 +135,7 @@ fn voters(rule: Rule, wanted: &BTreeMap<NodeId, Wanted>, seen: &Seen) -> BTreeSe
         .map(|(node, row)| (*node, row.region))
         .collect();
     let (mut set, mut best) = (stay.clone(), stay);
-    // The regions with the fewest first.
+    // Add from the regions with the fewest voters first.
     while let Some(place) = (0..left.len())
         .filter(|place| of_region.get(&left[*place].1).copied().unwrap_or(0) < most)
         .min_by_key(|place| (of_region.get(&left[*place].1).copied().unwrap_or(0), left[*place].0))

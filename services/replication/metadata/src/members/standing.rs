@@ -1,21 +1,21 @@
-//! How a group's members look to one of them, where nobody leads.
+//! One member's view of a group's voters and leader, available even if the group has no leader.
 
 use std::collections::BTreeSet;
 
 use meridian_types::NodeId;
 use meridian_wire::v1;
 
-/// Who votes and who leads, as one node's log has it, committed or not.
+/// The voters and leader according to one node's log, including uncommitted entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// Two while one set of voters replaces another, and then both must agree; none: it knows of no members.
+    /// Two sets during joint consensus, when both must agree. Empty if the node knows of no members.
     pub configs: Vec<BTreeSet<NodeId>>,
-    /// Who leads, as far as it knows.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
 }
 
 impl Standing {
-    /// Whether the group can decide nothing for good without these nodes, if this is how it stands.
+    /// Whether any voter set has no majority without the `lost` nodes.
     pub fn is_lost_without(&self, lost: &BTreeSet<NodeId>) -> bool {
         self.configs.iter().any(|voters| voters.difference(lost).count() <= voters.len() / 2)
     }

@@ -1,10 +1,10 @@
-//! Tables of what is done next, and a random world in which a majority never waits for the dead.
+//! Tests of membership steps, and a property test that no step makes the majority depend on dead nodes.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// `us` is 1, `eu` 2, and so on.
+/// Builds the desired members from (node, region) pairs. Region 1 is `us`, 2 is `eu`, and so on.
 fn wanted(nodes: &[(u32, u16)]) -> BTreeMap<NodeId, Wanted> {
     let row = |&(id, region): &(u32, u16)| {
         (NodeId(id), Wanted { region: RegionId(region), address: format!("n{id}:1") })
@@ -48,7 +48,7 @@ fn a_removed_voter_is_replaced_in_one_step_by_a_learner_that_has_the_log() {
     assert_eq!(next(Rule::Placement, &without_one, &learnt), Some(Step::Vote(set(&[2, 3, 4]))));
     let dead = seen(&[1, 2, 3], &[2, 3, 4], &[], &[1]);
     assert_eq!(next(Rule::Placement, &without_one, &dead), Some(Step::Vote(set(&[2, 3, 4]))));
-    // One that does not have the log yet is not waited for.
+    // The change does not wait for a lagging learner.
     let behind = seen(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
     assert_eq!(next(Rule::Placement, &without_one, &behind), Some(Step::Vote(set(&[2, 3]))));
     let done = seen(&[2, 3, 4], &[2, 3, 4], &[], &[]);
@@ -57,7 +57,7 @@ fn a_removed_voter_is_replaced_in_one_step_by_a_learner_that_has_the_log() {
 
 #[test]
 fn a_set_is_not_changed_to_one_of_which_no_majority_answers() {
-    // 1 is removed, 2 is dead: of {2, 3} one is not enough, and a change would never end.
+    // Node 1 is removed and node 2 is dead. One of {2, 3} is no majority, so the change would never commit.
     let rest = wanted(&[(2, 1), (3, 1)]);
     let half = seen(&[1, 2, 3], &[1, 3], &[], &[2]);
     assert_eq!(next(Rule::Placement, &rest, &half), None);
@@ -78,7 +78,7 @@ fn one_voter_becomes_three_and_three_five_and_no_more() {
     assert_eq!(next(Rule::Catalog, &seven, &all), None, "three of a region");
     let founders = seen(&[1, 2, 3, 4, 5, 6, 7], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
     assert_eq!(next(Rule::Placement, &seven, &founders), None, "founders vote until they are removed");
-    // Two founders become three.
+    // Two founders grow to three voters.
     let two = seen(&[1, 2], &[1, 2, 3], &[], &[]);
     assert_eq!(next(Rule::Placement, &three, &two), Some(Step::Vote(set(&[1, 2, 3]))));
 }
@@ -91,15 +91,15 @@ fn no_region_of_three_comes_to_have_half_of_the_catalogs_votes() {
     assert_eq!(next(Rule::Catalog, &more_us, &all), None, "us alone would decide");
     let more = with(world, &[(4, 1), (5, 2)]);
     assert_eq!(next(Rule::Catalog, &more, &all), Some(Step::Vote(set(&[1, 2, 3, 4, 5]))));
-    // Founded crooked: what makes it no worse is done.
+    // In a cluster that was bootstrapped unbalanced, a change that makes it no worse is allowed.
     let crooked = wanted(&[(1, 1), (2, 1), (3, 2), (4, 3), (5, 3)]);
     let rest = seen(&[1, 2, 3, 4], &[1, 2, 3, 4, 5], &[], &[]);
     assert_eq!(next(Rule::Catalog, &crooked, &rest), Some(Step::Vote(set(&[1, 2, 3, 4, 5]))));
-    // Five regions: one each.
+    // With five regions, each has one voter.
     let five = wanted(&[(1, 1), (2, 2), (3, 3), (4, 4), (5, 5), (6, 1), (7, 2)]);
     let learnt = seen(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
     assert_eq!(next(Rule::Catalog, &five, &learnt), None);
-    // Two regions: a tie is broken, for one of them can then be lost.
+    // With two regions the tie is broken, so that the cluster can survive losing one of them.
     let two = wanted(&[(1, 1), (2, 2), (3, 1)]);
     let tie = seen(&[1, 2], &[1, 2, 3], &[], &[]);
     assert_eq!(next(Rule::Catalog, &two, &tie), Some(Step::Vote(set(&[1, 2, 3]))));
@@ -115,7 +115,7 @@ fn a_change_that_was_cut_short_comes_first_and_learners_that_are_gone_last() {
     assert_eq!(next(Rule::Placement, &wanted(US_OF_THREE), &gone), Some(Step::Forget(NodeId(4))));
 }
 
-/// Nodes come, go, die and return in any order. Each step is taken as Raft would: it must be possible with those that live.
+/// A random change to the cluster. Each resulting step must be committable by the live nodes.
 #[derive(Clone, Debug)]
 enum Event {
     Add(u32, u16),

@@ -1,5 +1,5 @@
-//! Gives each change to the function that does it. Every such function checks all, then changes; a refusal leaves the
-//! state as it was.
+//! Dispatches each placement change to its handler. Handlers validate first and mutate afterwards, so a rejected change
+//! leaves the state unchanged.
 
 use meridian_types::{NodeId, ShardId};
 
@@ -9,7 +9,7 @@ use super::rows::{NodeRow, ShardRow};
 use super::state::Placement;
 
 impl Placement {
-    /// Applies a command. The same commands in the same order give the same state, everywhere.
+    /// Applies a command. Deterministic: the same commands in the same order produce the same state on every node.
     pub fn apply(&mut self, command: Command) -> Reply {
         command.changes.into_iter().map(|change| self.change(change)).collect()
     }
@@ -17,7 +17,7 @@ impl Placement {
     /// Applies one change.
     ///
     /// # Errors
-    /// [`Refusal`] where it changed nothing.
+    /// [`PlacementError`] if the change is rejected. The state is then unchanged.
     pub fn change(&mut self, change: Change) -> Outcome {
         if self.founded.is_none() && !matches!(change, Change::Found(_)) {
             return Err(refuse(
@@ -59,7 +59,7 @@ impl Placement {
         self.shards.get(&id).ok_or_else(|| no_shard(id))
     }
 
-    /// For writing, after everything was checked.
+    /// Returns the row for mutation. Call it only after validation.
     pub(super) fn shard_mut(&mut self, id: ShardId) -> Result<&mut ShardRow, Refusal> {
         self.shards.get_mut(&id).ok_or_else(|| no_shard(id))
     }

@@ -1,136 +1,122 @@
-//! What placement can be asked to do.
+//! Commands of the placement state machine.
 
 use meridian_types::{Boot, ClusterUuid, DiskUuid, LeaderEpoch, NodeId, RegionId, SetVersion, ShardId};
 
 use super::rows::Skip;
 
-/// A batch of changes. Each is done or refused on its own, in order. Every change can be proposed again without harm: it
-/// is answered as done, or refused because the state has moved on.
+/// A batch of changes, which are applied or rejected independently and in order. Retrying a change is safe: it either
+/// succeeds again or is rejected as stale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Command {
-    /// The changes.
     pub changes: Vec<Change>,
 }
 
-/// What to do.
+/// A change to a region's placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Found the region: the first change, and only that.
+    /// Bootstraps the region. Valid only as the first change.
     Found(Found),
-    /// Add a node, or change a known node's addresses.
+    /// Adds a node, or updates a known node's addresses.
     Join(Join),
-    /// Move everything away from a node.
+    /// Moves all replicas off a node.
     Drain {
-        /// Which.
         node: NodeId,
     },
-    /// Let a node take replicas again.
+    /// Lets a node take replicas again.
     Undrain {
-        /// Which.
         node: NodeId,
     },
-    /// Forget a drained node. Its id and its disk are refused for ever.
+    /// Removes a drained node. Its id and disk are rejected permanently.
     Remove {
-        /// Which.
         node: NodeId,
     },
-    /// How many replicas a shard shall have from now on. Sets follow one node at a time.
+    /// Sets the replication factor. Replica sets adjust one node at a time.
     SetReplication {
-        /// From 1, and no more than there are active nodes.
+        /// At least 1, and at most the number of active nodes.
         replicas: u8,
     },
-    /// Make a shard's row.
     Create {
-        /// Which.
         shard: ShardId,
-        /// Its first set.
+        /// The initial replica set.
         members: Vec<NodeId>,
     },
-    /// Begin an election.
+    /// Starts an election.
     Begin {
-        /// Of which shard.
         shard: ShardId,
-        /// Higher than any begun before.
+        /// Must be higher than every epoch started before.
         epoch: LeaderEpoch,
     },
-    /// End the election of the epoch last begun.
+    /// Completes the election of the latest epoch.
     Elect {
-        /// Of which shard.
         shard: ShardId,
-        /// The epoch last begun.
+        /// Must be the shard's latest epoch.
         epoch: LeaderEpoch,
-        /// Who leads: a member.
+        /// The new leader, which must be a member.
         node: NodeId,
-        /// The process that answered the fence.
+        /// The boot that responded to the fence request.
         boot: Boot,
     },
-    /// Name or drop the learner.
+    /// Sets or clears the shard's learner.
     Learner {
-        /// Of which shard.
         shard: ShardId,
-        /// The set's version, or the change is refused.
+        /// Must match the replica set's current version.
         version: SetVersion,
-        /// Who; `None`: nobody any more.
+        /// `None` clears the learner.
         node: Option<NodeId>,
     },
-    /// Change the set by one node. Begins the next epoch.
+    /// Adds or removes one member, and starts the next epoch.
     Change {
-        /// Of which shard.
         shard: ShardId,
-        /// The set's version, or the change is refused.
+        /// Must match the replica set's current version.
         version: SetVersion,
-        /// The set as it shall be.
+        /// The new replica set.
         members: Vec<NodeId>,
     },
-    /// An epoch of the present set has committed a frame: the set before counts no more.
+    /// Drops the previous replica set, once an epoch of the current set has committed a frame.
     Settle {
-        /// Of which shard.
         shard: ShardId,
-        /// The epoch that committed one.
+        /// The epoch that committed a frame.
         epoch: LeaderEpoch,
     },
-    /// An operator moves a replica.
+    /// An operator's request to move a replica.
     Move {
-        /// Of which shard.
         shard: ShardId,
-        /// From this member,
+        /// The member to replace.
         from: NodeId,
-        /// to this node.
+        /// The node that takes its place.
         to: NodeId,
     },
-    /// Forget what [`Change::Move`] asked for.
+    /// Cancels a [`Change::Move`].
     CancelMove {
-        /// Of which shard.
         shard: ShardId,
     },
-    /// Record a skipped transaction, or update its record.
+    /// Records a skipped transaction, or updates its record.
     PutSkip(Skip),
-    /// Remove the record of a skipped transaction.
+    /// Removes the record of a skipped transaction.
     ForgetSkip(Skip),
 }
 
-/// The founding of a region's placement.
+/// The change that bootstraps a region's placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
     /// The cluster that the region belongs to.
     pub cluster: ClusterUuid,
-    /// Which region it is.
     pub region: RegionId,
-    /// How many replicas a shard shall have, from 1.
+    /// Replicas per shard, at least 1.
     pub replication: u8,
-    /// The nodes that found it.
+    /// The region's founders.
     pub nodes: Vec<Join>,
 }
 
-/// A node and where it is.
+/// A node's identity and addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Join {
-    /// Its number, from 1.
+    /// Node ids start at 1.
     pub node: NodeId,
-    /// The disk that makes it this node.
+    /// The disk is part of the node's identity.
     pub disk: DiskUuid,
-    /// `host:port` of its peer listener.
+    /// `host:port` of the peer listener.
     pub peer_address: String,
-    /// What clients dial.
+    /// The address that clients connect to.
     pub client_address: String,
 }

@@ -1,4 +1,4 @@
-//! Between placement's commands and replies and the protobuf that is logged and sent.
+//! Converts placement commands and replies to and from protobuf.
 
 use meridian_types::{Boot, ClusterUuid, DiskUuid, LeaderEpoch, NodeId, RegionId, SetVersion, ShardId};
 use meridian_wire::v1;
@@ -179,7 +179,6 @@ impl TryFrom<v1::PlacementJoin> for Join {
     }
 }
 
-/// A reply as it is sent.
 pub(super) fn reply_to_wire(reply: &Reply) -> v1::PlacementReply {
     let outcome = |refusal: &Refusal| v1::PlacementRefused {
         code: refusal.code.into(),
@@ -193,7 +192,7 @@ pub(super) fn reply_to_wire(reply: &Reply) -> v1::PlacementReply {
     }
 }
 
-/// A code that this build does not know reads as unspecified: the sentence still says what to do.
+/// An unknown error code decodes as `Unspecified`. The message still describes the remedy.
 pub(super) fn reply_from_wire(wire: v1::PlacementReply) -> Reply {
     let refusal = |refused: v1::PlacementRefused| {
         let code = RefusalCode::try_from(refused.code).unwrap_or(RefusalCode::Unspecified);

@@ -1,4 +1,4 @@
-//! Between placement's rows and the protobuf that is stored.
+//! Converts placement rows to and from their protobuf form in snapshots.
 
 use meridian_types::{Boot, DiskUuid, LeaderEpoch, NodeId, SetVersion, ShardId};
 use meridian_wire::v1;

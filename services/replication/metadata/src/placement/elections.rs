@@ -1,7 +1,7 @@
-//! A shard's row and its epochs: begun, elected, settled.
+//! Creates shard rows, and starts, completes and settles their epochs.
 //!
-//! Between `Begin(e)` and `Elect(e)` the sets that elect stay as they are: a change of the set begins an epoch of its
-//! own, and settling needs a leader. So whoever counted answers for `e` counted them over the right sets.
+//! The voting sets cannot change between `BeginEpoch(e)` and `Elect(e)`: a replica set change starts its own epoch, and
+//! settling needs a leader. So the promises for `e` are always counted over the right sets.
 
 use meridian_types::{Boot, LeaderEpoch, NodeId, SetVersion, ShardId, counted};
 

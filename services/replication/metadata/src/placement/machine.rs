@@ -1,4 +1,4 @@
-//! Placement as a machine of a Raft group: protobuf in, protobuf out.
+//! Implements [`StateMachine`] for placement, with commands and replies encoded as protobuf.
 
 use bytes::Bytes;
 use meridian_types::{ClusterUuid, DiskUuid, NodeId};
@@ -12,16 +12,16 @@ use super::state::Placement;
 use crate::machine::{Machine, Unsupported};
 
 impl Command {
-    /// As it is logged.
+    /// Encodes the command for the Raft log.
     pub fn to_bytes(&self) -> Bytes {
         v1::PlacementCommand::from(self).encode_to_vec().into()
     }
 }
 
-/// Reads a reply of [`Machine::apply`].
+/// Decodes a reply of [`StateMachine::apply`].
 ///
 /// # Errors
-/// [`Unsupported`] for bytes that are no reply.
+/// [`UnsupportedError`] if the bytes are not a reply.
 pub fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, Unsupported> {
     let wire = v1::PlacementReply::decode(bytes)
         .map_err(|e| Unsupported(format!("cannot decode the placement leader's reply: {e}")))?;
@@ -32,7 +32,7 @@ fn decode(command: &[u8]) -> Result<v1::PlacementCommand, Unsupported> {
     let command = v1::PlacementCommand::decode(command)
         .map_err(|e| Unsupported(format!("cannot decode a placement command: {e}; upgrade this node")))?;
     if command.changes.iter().any(|change| change.change.is_none()) {
-        // A newer build's change reads as none. Skipping it would let the copies drift apart.
+        // A change from a newer build decodes as `None`. Skipping it would make the replicas diverge.
         return Err(Unsupported("unknown placement change; upgrade this node".into()));
     }
     Ok(command)

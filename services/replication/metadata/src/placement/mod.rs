@@ -1,8 +1,7 @@
-//! Placement's machine: a region's nodes, the replica sets of its shards, and who leads them.
+//! The placement state machine: a region's nodes, and the replica sets and leaders of its shards.
 //!
-//! Flows in: commands, in the order that Raft gives them. Flows out: a reply for each, and the state to read. Must never
-//! do I/O, read a clock or draw a random number, and never judge who is alive: that is the driver's, whose word is
-//! checked here against the state alone. A command is a batch; each of its changes is done or refused on its own.
+//! It must not do I/O, read a clock or use randomness. It does not judge liveness: the driver does, and its proposals
+//! are validated here against the state alone. A command is a batch whose changes succeed or fail independently.
 
 mod apply;
 mod command;

@@ -1,4 +1,4 @@
-//! The founding, and what happens to nodes.
+//! Bootstraps a region's placement, and joins, drains and removes its nodes.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use super::reply::{Outcome, Refusal, RefusalCode as Code, malformed, refuse};
 use super::rows::{Founded, NodeRow, NodeState};
 use super::state::Placement;
 
-/// The longest address in bytes: a DNS name, a scheme and a port.
+/// Long enough for a scheme, a DNS name and a port.
 const ADDRESS_BYTES: usize = 300;
 
 impl Placement {

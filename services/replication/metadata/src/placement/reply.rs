@@ -1,23 +1,22 @@
-//! What placement answers.
+//! Replies and errors of the placement state machine.
 
 use meridian_wire::v1;
 
-/// What a command came to: one outcome a change, in order.
+/// The result of a command: one outcome per change, in order.
 pub type Reply = Vec<Outcome>;
 
-/// What a change came to.
+/// The result of one change.
 pub type Outcome = Result<(), Refusal>;
 
-/// Why a change changed nothing, for programs.
+/// Machine-readable reason for a rejected change.
 pub type RefusalCode = v1::placement_refused::Code;
 
-/// Why a change changed nothing.
+/// A rejected change. The placement is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
-    /// What a program acts on.
     pub code: RefusalCode,
-    /// What a person reads: what is wrong, and what to do.
+    /// Human-readable description of the problem and its remedy.
     pub message: String,
 }
 

@@ -1,104 +1,99 @@
-//! The rows of placement.
+//! Row types stored in a region's placement.
 
 use meridian_types::{
     Boot, ClusterUuid, DiskUuid, Lane, LeaderEpoch, NodeId, Offset, ProducerId, RegionId, SetVersion,
     Timestamp,
 };
 
-/// What the region was founded with.
+/// The identity and replication factor of a bootstrapped region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Founded {
-    /// The cluster that it belongs to.
     pub cluster: ClusterUuid,
-    /// Which region it is.
     pub region: RegionId,
-    /// How many replicas a shard shall have, from 1.
+    /// Replicas per shard, at least 1.
     pub replication: u8,
 }
 
-/// What a node is good for.
+/// Whether a node can be assigned replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeState {
-    /// It takes replicas.
     Active,
-    /// It takes none, and those that it has are moved away.
+    /// The node takes no new replicas, and its existing ones are moved away.
     Draining,
 }
 
-/// A process with a disk.
+/// A node: a server process and its disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeRow {
-    /// The disk that makes it this node: with another it would be another node.
+    /// The disk is part of the node's identity. A node with a new disk needs a new id.
     pub disk: DiskUuid,
-    /// `host:port` of its peer listener.
+    /// `host:port` of the peer listener.
     pub peer_address: String,
-    /// What clients dial.
+    /// The address that clients connect to.
     pub client_address: String,
-    /// What it is good for.
     pub state: NodeState,
 }
 
-/// Who leads a shard, and in which life of its process: a restarted process leads nothing before a new election.
+/// A shard's elected leader. It includes the boot, so a restarted process leads nothing until it is elected again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Elected {
-    /// The leadership.
     pub epoch: LeaderEpoch,
-    /// The node.
     pub node: NodeId,
-    /// The process.
     pub boot: Boot,
 }
 
-/// A replica that an operator moves.
+/// An operator's request to move a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Move {
-    /// The member that shall go.
+    /// The member to replace.
     pub from: NodeId,
-    /// The node that shall be one in its place.
+    /// The node that takes its place.
     pub to: NodeId,
 }
 
 /// A shard's replica set and its leadership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardRow {
-    /// Of the set, from 1.
+    /// Version of the replica set, starting at 1.
     pub version: SetVersion,
-    /// The set, in rising order, never empty.
+    /// The replica set, sorted and never empty.
     pub members: Vec<NodeId>,
-    /// A node that copies the log and counts for nothing yet.
+    /// A node that replicates the log but does not count towards a majority yet.
     pub learner: Option<NodeId>,
-    /// The set before, until an epoch of the present one has committed a frame: elections need majorities of both.
+    /// The previous replica set, until an epoch of the current one has committed a frame. Elections need a majority of
+    /// both.
     pub previous: Option<Vec<NodeId>>,
-    /// The epoch that the last change of the set began; 0: never changed.
+    /// The epoch that the last replica set change started, or 0 if the set never changed.
     pub changed_in: LeaderEpoch,
-    /// The epoch last begun; 0: none.
+    /// The highest epoch started, or 0 if there is none.
     pub begun: LeaderEpoch,
-    /// Who was elected last. Superseded where [`ShardRow::begun`] is higher.
+    /// The last elected leader. Superseded if [`ShardRow::latest_epoch`] is higher.
     pub elected: Option<Elected>,
-    /// What an operator asked for and is not done yet.
+    /// An operator's move that has not finished.
     pub moving: Option<Move>,
 }
 
 impl ShardRow {
-    /// Who leads: who was elected in the epoch last begun.
+    /// Returns the leader elected in the latest epoch, if that election has finished.
     pub fn leader(&self) -> Option<Elected> {
         self.elected.filter(|elected| elected.epoch == self.begun)
     }
 
-    /// Whether the node counts in elections: a member of the set or of the one before.
+    /// Whether the node is in the current or the previous replica set.
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.members.contains(&node)
             || self.previous.as_ref().is_some_and(|previous| previous.contains(&node))
     }
 
-    /// Whether the node has or shall have a part in the shard. The set before counts: elections may still need it.
+    /// Whether the node is a voter, the learner or part of a pending move. The previous set counts, because elections
+    /// may still need it.
     pub fn involves(&self, node: NodeId) -> bool {
         self.is_voter(node)
             || self.learner == Some(node)
             || self.moving.is_some_and(|moving| moving.from == node || moving.to == node)
     }
 
-    /// Those that count in elections, in rising order.
+    /// Returns the members of the current and previous replica sets, sorted.
     pub fn voters(&self) -> Vec<NodeId> {
         let mut voters = self.members.clone();
         voters.extend(self.previous.iter().flatten());
@@ -125,7 +120,7 @@ pub struct Skip {
     pub committed_at: Option<Timestamp>,
 }
 
-/// How many of a set are more than half of it.
+/// Returns the size of a majority of `members`.
 pub fn majority(members: &[NodeId]) -> usize {
     members.len() / 2 + 1
 }

@@ -1,4 +1,4 @@
-//! How a shard's replica set changes: by one node, from a learner that has caught up, into a new epoch.
+//! Changes a shard's replica set. Each change adds a caught-up learner or removes one member, and starts a new epoch.
 
 use meridian_types::{LeaderEpoch, NodeId, SetVersion, ShardId};
 
@@ -27,8 +27,8 @@ impl Placement {
         let members = sorted(shard, members)?;
         let row = self.known_shard(shard)?;
         check_version(shard, row, version)?;
-        // Elections go on under both sets, whichever of them is the present one, so a change can be taken back: of the set before
-        // there may be one left that can lead where of the new one there is not.
+        // Elections need both sets, whichever is current, so a change can safely be reverted. The previous set may
+        // have an electable member when the new one has none.
         let is_taken_back = row.previous.as_ref() == Some(&members) && row.leader().is_none();
         if row.previous.is_some() && !is_taken_back {
             return Err(refuse(
@@ -96,7 +96,7 @@ impl Placement {
         Ok(())
     }
 
-    /// What the state alone says against a move; whether the node is alive and has room is the driver's to check.
+    /// Validates a move against the state. The driver checks that the target is live and has space.
     pub(crate) fn check_move(&self, shard: ShardId, from: NodeId, to: NodeId) -> Outcome {
         let row = self.known_shard(shard)?;
         if !row.members.contains(&from) {
@@ -149,7 +149,7 @@ impl Placement {
     }
 }
 
-/// A set in rising order.
+/// Sorts a replica set, and rejects it if it is empty or has duplicates.
 pub(super) fn sorted(shard: ShardId, mut members: Vec<NodeId>) -> Result<Vec<NodeId>, Refusal> {
     let named = members.len();
     members.sort_unstable();

@@ -31,7 +31,7 @@ impl Placement {
         !self.has_skipped || max_feature_level >= FeatureLevel::V0_3.number()
     }
 
-    /// Merges, so that a repeated or late proposal never takes anything back.
+    /// Merges `skip` into any existing record, so that a repeated or late proposal never undoes progress.
     pub(super) fn put_skip(&mut self, skip: Skip) {
         self.has_skipped = true;
         let known = self.skips.entry((skip.lane, skip.first)).or_insert(skip);

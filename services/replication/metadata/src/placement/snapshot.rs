@@ -1,4 +1,4 @@
-//! The whole placement as one protobuf message, and back.
+//! Encodes and decodes placement snapshots, each a single protobuf message.
 
 use bytes::Bytes;
 use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId};
@@ -12,11 +12,12 @@ use super::rows::{Founded, Skip};
 use super::state::Placement;
 use crate::machine::Unsupported;
 
-/// The layout of [`v1::PlacementState`]. Fields may be added under it; a change of meaning takes the next.
+/// Version of the [`v1::PlacementState`] layout. Adding a field keeps the version; changing a field's meaning
+/// increments it.
 const VERSION: u32 = 1;
 
 impl Placement {
-    /// Equal states give equal bytes: the lists are in rising order of their keys.
+    /// Encodes the placement. Equal states produce equal bytes, because lists are sorted by key.
     pub fn to_bytes(&self) -> Bytes {
         let state = v1::PlacementState {
             version: VERSION,
@@ -36,7 +37,7 @@ impl Placement {
     /// The inverse of [`Placement::to_bytes`].
     ///
     /// # Errors
-    /// [`Unsupported`] for bytes that are no placement, or one of a newer layout.
+    /// [`UnsupportedError`] if the bytes are damaged or have a newer layout.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Unsupported> {
         let bad = |what: &str| {
             Unsupported(format!(

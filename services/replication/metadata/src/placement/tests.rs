@@ -1,4 +1,4 @@
-//! Placement's laws: what each change does and refuses, and that a snapshot says all that the state does.
+//! Tests of placement: the effects and rejections of each change, and snapshot round trips.
 
 use meridian_types::{
     Boot, ClusterUuid, DiskUuid, LeaderEpoch, NodeId, Origin, RegionId, SetVersion, ShardId, ShardNo,
@@ -70,7 +70,7 @@ fn remove(node: u32) -> Change {
     Change::Remove { node: NodeId(node) }
 }
 
-/// Nodes 1 to 4, replication 3, shard 0 on 1 to 3.
+/// Returns nodes 1 to 4 with replication factor 3, and shard 0 on nodes 1 to 3.
 fn placed() -> Placement {
     let mut state = Placement::default();
     for change in [found(&[1, 2, 3, 4], 3), create(0, &[3, 1, 2])] {

@@ -1,4 +1,4 @@
-//! Between openraft's types and the messages of `raft.proto`.
+//! Converts openraft's types to and from the messages of `raft.proto`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use openraft::{BasicNode, EntryPayload};
 
 use super::{CommandBytes, Entry, LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, Vote};
 
-/// A message or a record that lacks what it must have.
+/// A Raft message or stored record that is incomplete or invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BadMessage(pub &'static str);

@@ -1,4 +1,4 @@
-//! openraft's types as Meridian fills them, and their protobuf. Nothing here decides anything.
+//! Meridian's instantiation of openraft's generic types, and their protobuf conversions.
 
 mod convert;
 
@@ -12,7 +12,7 @@ pub(crate) use convert::{
     meta_to_wire, vote_from_wire, vote_to_wire,
 };
 
-/// A machine's command as it lies in the log.
+/// An encoded state machine command, as stored in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommandBytes(pub Bytes);
 
@@ -22,14 +22,14 @@ impl fmt::Display for CommandBytes {
     }
 }
 
-/// A machine's reply. Empty for entries that are Raft's own.
+/// An encoded state machine reply. Empty for Raft's internal entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplyBytes(pub Bytes);
 
 #[allow(deprecated)] // the macro names the runtime by its old path
 mod config {
     openraft::declare_raft_types!(
-        /// Terms and node ids are `u64`, a node is its peer address.
+        /// Terms and node ids are `u64`, and a node is described by its peer address.
         pub TypeConfig:
             D = super::CommandBytes,
             R = super::ReplyBytes,

@@ -1,7 +1,6 @@
-//! What is to be done so that the catalog and a region's placement agree: each knows something that the other does not.
+//! Rules that need both the catalog and a region's placement, which do not know of each other.
 //!
-//! Flows in: both states, and how the group's members look. Flows out: changes of either. Must never do I/O, read a clock or draw a
-//! random number. The catalog and placement know nothing of each other: rules that need both are here.
+//! They compute the changes that bring the two into agreement, and must not do I/O, read a clock or use randomness.
 
 mod nodes;
 mod restore;

@@ -1,5 +1,5 @@
-//! What the catalog's nodes mean for a region's placement: who is to join it, and of whom the catalog is to be told that they
-//! are gone. Also which nodes must not be removed yet.
+//! Reconciles the catalog's nodes with a region's placement: which nodes join or leave it, which the catalog must
+//! remove, and which cannot be removed yet.
 
 use std::collections::BTreeMap;
 
@@ -9,19 +9,19 @@ use crate::catalog::Catalog;
 use crate::members::{Reach, Seen};
 use crate::placement::{Change, Join, NodeState, Outcome, Placement, Refusal, RefusalCode};
 
-/// What is to be done.
+/// The changes needed for the catalog and a placement to agree on nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Due {
-    /// Changes of placement: nodes that join, or have moved to other addresses.
+    /// Placement changes for nodes that join or whose addresses changed.
     pub joins: Vec<Change>,
-    /// Changes of placement: nodes that were replaced are emptied, and removed once they are empty.
+    /// Placement changes that drain replaced nodes and remove them once they are empty.
     pub leaves: Vec<Change>,
-    /// Nodes that placement has removed for ever and the catalog still has.
+    /// Nodes that placement has permanently removed but the catalog still lists.
     pub gone: Vec<NodeId>,
 }
 
-/// What is to be done, as the leader of the group sees its members. A node joins once it has the group's log: one that was
-/// admitted and never came is counted on by nobody.
+/// Computes the required changes from the leader's view of the group. A node joins only once it has caught up, so
+/// nothing relies on a node that was added but never started.
 pub fn due_changes(catalog: &Catalog, placement: &Placement, seen: &Seen) -> Due {
     let Some(founded) = placement.founded() else { return Due::default() };
     let mut due = Due::default();
@@ -56,13 +56,14 @@ pub fn due_changes(catalog: &Catalog, placement: &Placement, seen: &Seen) -> Due
     due
 }
 
-/// Checks that a node holds no shard from before a restore that is still unplaced. Placement does not know of such data, so
-/// it would accept the removal. Once the shard is placed, its replica set protects the data.
+/// Checks that a node holds no shard from before a restore that is still unplaced. Placement does not know of such
+/// data, so it would accept the removal. Once the shard is placed, its replica set protects the data.
 ///
-/// `holders` is [`crate::catalog::RegionRow::holders`]. A stale `placement` is safe, because a placed shard stays placed.
+/// `holders` is [`crate::catalog::RegionRow::holders`]. A stale `placement` is safe, because a placed shard stays
+/// placed.
 ///
 /// # Errors
-/// [`Refusal`] if removing the node could lose events.
+/// [`PlacementError`] if removing the node could lose events.
 pub fn check_removal(
     holders: &BTreeMap<ShardId, BTreeMap<NodeId, Seq>>,
     placement: &Placement,
@@ -84,13 +85,13 @@ pub fn check_removal(
     ))
 }
 
-/// Nodes in whose place others have joined.
+/// Iterates over the nodes whose replacements have joined the placement.
 fn replaced(catalog: &Catalog, placement: &Placement) -> impl Iterator<Item = NodeId> {
     let joined = catalog.nodes().filter(|row| placement.node(row.id).is_some());
     joined.filter_map(|row| row.replaces).filter(|old| placement.node(*old).is_some())
 }
 
-/// The next step out of the region; none: others are at work.
+/// Returns the next change that takes `node` out of the region. `None` while its replicas are still moving.
 fn leave(placement: &Placement, node: NodeId) -> Option<Change> {
     if placement.node(node)?.state != NodeState::Draining {
         return Some(Change::Drain { node });

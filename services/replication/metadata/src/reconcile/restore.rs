@@ -1,4 +1,4 @@
-//! Whether a region has lost a majority for good, and is to be restored as its next incarnation.
+//! Decides whether a region has permanently lost a majority and must be restored under its next incarnation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,9 +8,9 @@ use crate::catalog::{Catalog, RestoreRegion};
 use crate::members::Standing;
 use crate::placement::Placement;
 
-/// The restore, but for what is left, that is due because the disks of a majority of those that decide in a region were
-/// replaced; none: none is. `standings`: how placement looks from *every* node that remains: whatever set of voters had a
-/// majority left, one of them would know of it.
+/// Returns the restore that is needed if a majority of the region's voters were replaced, with `past` left empty.
+/// `statuses` must come from *every* remaining node: if any voter set still had a majority, one of them would know of
+/// it.
 pub fn due_restore(
     catalog: &Catalog,
     region: &RegionName,
@@ -27,17 +27,17 @@ pub fn due_restore(
         return None;
     }
     let voters = match known.first() {
-        // One of its sets is lost: that one, for the catalog looks at one.
+        // The catalog checks only one voter set, so pass the one that lost its majority.
         Some(standing) => {
             let mut sets = standing.configs.iter();
             sets.find(|set| set.difference(&lost).count() <= set.len() / 2)?.clone()
         }
-        // It was restored, and lost a majority of those that were to found it before they had.
+        // The region was restored, and lost a majority of its founders before they bootstrapped it.
         None if !row.founders.is_empty() => {
             let founders: BTreeSet<NodeId> = row.founders.iter().copied().collect();
             Some(founders).filter(|set| set.difference(&lost).count() <= set.len() / 2)?
         }
-        // Nobody is left who took part: those that came in nobody's place did.
+        // No former member remains, so take the nodes that are not replacements as the voters.
         None => {
             let of_it = catalog.nodes().filter(|node| node.region == row.id && node.replaces.is_none());
             let first: BTreeSet<NodeId> = of_it.map(|node| node.id).collect();
@@ -53,9 +53,9 @@ pub fn due_restore(
     })
 }
 
-/// The restore, but for what is left, that is due because a set of replicas lost its majority for good, though placement has one:
-/// no other set can take its place, for that needs a leader. `silent`: the replaced nodes that nobody hears; those that are heard
-/// are emptied, and so are those that leave a majority.
+/// Returns the restore that is needed if a shard's replica set has permanently lost its majority although placement has
+/// not, with `past` left empty. Such a set cannot be changed, because that needs a leader. `unreachable` lists the
+/// replaced nodes that no node can reach. Reachable nodes, and those whose loss leaves a majority, are drained instead.
 pub fn due_restore_of_shards(
     catalog: &Catalog,
     region: &RegionName,
@@ -63,7 +63,7 @@ pub fn due_restore_of_shards(
     silent: &BTreeSet<NodeId>,
 ) -> Option<RestoreRegion> {
     let row = catalog.region_named(region)?;
-    // Nothing is given up before others are there.
+    // A node counts as lost only after its replacement has joined.
     let joined = catalog.nodes().filter(|node| placement.node(node.id).is_some());
     let replaced: BTreeSet<NodeId> = joined.filter_map(|node| node.replaces).collect();
     let lost: BTreeSet<NodeId> = catalog
@@ -72,7 +72,7 @@ pub fn due_restore_of_shards(
         .filter(|id| silent.contains(id) && replaced.contains(id))
         .collect();
     let is_lost = |set: &&Vec<NodeId>| 2 * set.iter().filter(|id| !lost.contains(id)).count() <= set.len();
-    // A copy of what another region writes is there again.
+    // Ignore mirrored shards, which can be fetched again from their origin.
     let own = placement.shards().filter(|(shard, _)| shard.origin.region == row.id);
     let mut sets = own.flat_map(|(_, row)| std::iter::once(&row.members).chain(&row.previous));
     Some(RestoreRegion {

@@ -1,4 +1,4 @@
-//! When a region is to be restored, and what of it counts as lost.
+//! Tests of when a region needs a restore and which nodes count as lost.
 
 use meridian_types::{Origin, RegionId, ShardId, ShardNo, Timestamp};
 
@@ -17,7 +17,7 @@ fn founded() -> Catalog {
     catalog
 }
 
-/// Assigns `standings` to the remaining nodes of the region, in the order of their ids.
+/// Assigns `statuses` to the region's remaining nodes in id order, and returns the required restore.
 fn due(catalog: &Catalog, region: &RegionName, standings: &[Standing]) -> Option<RestoreRegion> {
     let reports = catalog.remaining(region).into_iter().zip(standings.iter().cloned()).collect();
     due_restore(catalog, region, &reports)
@@ -79,7 +79,7 @@ fn a_restore_is_due_once_no_set_of_voters_that_anyone_knows_of_has_a_majority_le
         (&restore.lost[..], &restore.voters[..]),
         (&[NodeId(1), NodeId(11)][..], &[NodeId(1), NodeId(11), NodeId(12)][..])
     );
-    // Node 12 was away while 21 and 22 came to decide: what it knows is old.
+    // Node 12 was down while nodes 21 and 22 became voters, so its view is stale.
     let stale = [seen(&[1, 11, 12]), seen(&[12, 21, 22]), seen(&[12, 21, 22])];
     assert_eq!(due(&catalog, &us, &stale), None);
     let led = Standing { leader: Some(NodeId(11)), ..seen(&[1, 11, 12]) };
@@ -94,7 +94,7 @@ fn a_restore_is_due_once_no_set_of_voters_that_anyone_knows_of_has_a_majority_le
     catalog.apply(at(9, Change::RestoreRegion(restore.clone()))).unwrap();
     assert_eq!(due(&catalog, &us, &[seen(&[1, 11, 12])]), None, "done");
 
-    // Of those that were to found it anew two are lost before they had.
+    // Two founders of the new incarnation are lost before they bootstrap it.
     assert_eq!(catalog.region_named(&us).unwrap().founders, [NodeId(12), NodeId(21), NodeId(22)]);
     add(&mut catalog, 31, Some(21));
     let unheard = [nothing.clone(), nothing.clone()];
@@ -128,7 +128,7 @@ fn a_restore_is_due_where_a_shards_set_lost_its_majority_and_placement_did_not()
         add(&mut catalog, &mut placement, id, None);
     }
     let shard = |no: u16| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) };
-    // A copy of what another region writes is there again, whoever loses it.
+    // A mirrored shard can be fetched again, whichever replicas are lost.
     let of_another = ShardId { origin: Origin::first(RegionId(2)), no: ShardNo(0) };
     let members = [13, 14, 15].map(NodeId).to_vec();
     placement.change(placement::Change::Create { shard: of_another, members }).unwrap();

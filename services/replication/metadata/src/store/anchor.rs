@@ -1,4 +1,5 @@
-//! The anchor: vote, last log id, committed and snapshot, in two slots that are written in turn.
+//! The anchor file, which stores the vote and the last, committed and snapshot log ids in two alternately written
+//! slots.
 //!
 //! ```text
 //! slot 0 at 0, slot 1 at 4096, each 4096 bytes:
@@ -10,12 +11,12 @@
 //!  ..  zeros
 //! ```
 //!
-//! All that varies is in the slot's first 512 bytes, which disks write whole or not at all, and the other slot is never
-//! touched meanwhile. So after any crash both slots are valid and their generations are neighbours; anything else is
-//! damage, and the node refuses to start rather than forget a vote.
+//! Everything that varies is in a slot's first 512 bytes, which disks write atomically, and only one slot is written at
+//! a time. So after any crash both slots are valid and their generations are consecutive. Anything else is damage, and
+//! the node refuses to start rather than forget a vote.
 //!
-//! What a start reads may be in the page cache alone: after a kill, where a sync makes up for it, and after a sync that failed, where
-//! none does, for the system takes those pages for written. So both slots are written anew before anything is answered from them.
+//! Data read at startup may exist only in the page cache. After a kill a sync would fix that, but not after a failed
+//! sync, because the kernel then marks the pages clean. So both slots are rewritten before they are used.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -33,10 +34,10 @@ const VERSION: u32 = 1;
 const SLOT: usize = 4096;
 const HEAD: usize = 20;
 const CRC: std::ops::Range<usize> = 16..20;
-/// What a disk writes whole.
+/// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
-/// The open file and what it says.
+/// The open anchor file and its current contents.
 #[derive(Debug)]
 pub(crate) struct Anchor {
     path: PathBuf,
@@ -44,7 +45,7 @@ pub(crate) struct Anchor {
     state: RaftAnchor,
 }
 
-/// What an anchor does with its file. Its twin in the tests has a cache and a disk that can differ.
+/// File operations of the anchor. Tests substitute a fake whose cache and disk can differ.
 trait SlotFile: fmt::Debug + Send + Sync {
     fn read(&self) -> io::Result<Vec<u8>>;
     fn write(&self, bytes: &[u8], at: u64) -> io::Result<()>;
@@ -53,7 +54,7 @@ trait SlotFile: fmt::Debug + Send + Sync {
 
 impl SlotFile for File {
     fn read(&self) -> io::Result<Vec<u8>> {
-        // Longer than it should be is wrong too, and one byte more tells.
+        // Read one extra byte to detect an oversized file.
         let mut bytes = vec![0; self.metadata()?.len().min(2 * SLOT as u64 + 1) as usize];
         self.read_exact_at(&mut bytes, 0)?;
         Ok(bytes)
@@ -69,7 +70,7 @@ impl SlotFile for File {
 }
 
 impl Anchor {
-    /// Makes the file, whole and synced or not at all.
+    /// Creates and syncs the file atomically.
     pub(crate) fn create(path: &Path, mut state: RaftAnchor) -> Result<Self, StoreError> {
         let io = || StoreError::io(path);
         let fresh = path.with_extension("new");
@@ -92,7 +93,7 @@ impl Anchor {
         Ok(Self { path: path.to_owned(), file: Box::new(file), state })
     }
 
-    /// Opens the file; `None` where there is none.
+    /// Opens the file. `None` if it does not exist.
     pub(crate) fn open(path: &Path) -> Result<Option<Self>, StoreError> {
         let io = || StoreError::io(path);
         let file = match OpenOptions::new().read(true).write(true).open(path) {
@@ -103,7 +104,7 @@ impl Anchor {
         Self::read(path, Box::new(file)).map(Some)
     }
 
-    /// What the file says, which may be another process's; `None` where there is none. It cannot be written through this.
+    /// Reads the file without opening it for writing, so another process may own it. `None` if it does not exist.
     pub(crate) fn peek(path: &Path) -> Result<Option<RaftAnchor>, StoreError> {
         match File::open(path) {
             Ok(file) => Self::read(path, Box::new(file)).map(|anchor| Some(anchor.state)),
@@ -140,32 +141,31 @@ impl Anchor {
         Ok(Self { path: path.to_owned(), file, state })
     }
 
-    /// Has the disk hold what was read: see the module. The older slot first, so that at no moment they are further apart than before.
+    /// Rewrites both slots so that what was read is durable; see the module docs. The older slot goes first, so that
+    /// the generations on disk never drift further apart.
     pub(crate) fn write_anew(&self) -> Result<(), StoreError> {
         let slots = self.file.read().map_err(StoreError::io(&self.path))?;
         for generation in [self.state.generation + 1, self.state.generation] {
             let at = (generation % 2) as usize * SLOT;
             self.put(&slots[at..at + SLOT], at as u64)?;
         }
-        // Its name too: a kill may have come before the folder was synced.
+        // Sync the directory entry too, in case the process was killed before it did.
         sync_folder(&self.path)
     }
 
     fn put(&self, slot: &[u8], at: u64) -> Result<(), StoreError> {
-        // Where there is no room for it, it is written again.
+        // A write that fails for lack of space can be retried.
         self.file.write(slot, at).map_err(StoreError::io(&self.path))?;
-        // Whatever a sync says, what the disk has is not known.
+        // After a failed sync the disk's contents are unknown, whatever the error kind.
         let sync = self.file.sync().map_err(|error| io::Error::other(error.to_string()));
         sync.map_err(StoreError::io(&self.path))
     }
 
-    /// What it says.
     pub(crate) fn state(&self) -> &RaftAnchor {
         &self.state
     }
 
-    /// Changes what it says. On the disk when this returns; after an error the process must end, for what the disk has
-    /// is not known.
+    /// Applies `change` and syncs it. After an error the process must exit, because the disk's contents are unknown.
     pub(crate) fn update(&mut self, change: impl FnOnce(&mut RaftAnchor)) -> Result<(), StoreError> {
         let mut next = self.state.clone();
         change(&mut next);
@@ -180,7 +180,7 @@ impl Anchor {
     }
 }
 
-/// Makes renames and new files in the folder of `path` last.
+/// Syncs the parent directory of `path`, which makes renames and new files in it durable.
 pub(crate) fn sync_folder(path: &Path) -> Result<(), StoreError> {
     let folder = path.parent().unwrap_or(path);
     File::open(folder).and_then(|folder| folder.sync_all()).map_err(StoreError::io(folder))
@@ -251,8 +251,8 @@ mod tests {
         }
     }
 
-    /// A file as the system keeps it: written to a cache, and by a sync to the disk. After a sync that failed the cache has what the disk
-    /// has not, and takes it for written.
+    /// Models a file behind the page cache. After a failed sync, the cache holds data that the disk lacks but treats it
+    /// as clean.
     #[derive(Clone, Debug, Default)]
     struct Cached(Arc<Mutex<State>>);
 
@@ -307,10 +307,10 @@ mod tests {
             let again = open();
             assert_eq!(again.state().vote, vote(failed), "the cache has it");
             again.write_anew().unwrap();
-            // The power goes, and what is left is what the disk has.
+            // After a power loss only the disk's contents would remain.
             let state = &mut *file.0.lock();
             assert_eq!(state.disk, state.cache);
-            // The other slot's turn.
+            // Advance, so that the next iteration tests the other slot.
             anchor.update(|state| state.vote = vote(failed)).unwrap();
         }
     }
@@ -339,7 +339,7 @@ mod tests {
         for length in [0, 1, SLOT, good.len() - 1] {
             refused(&good[..length]);
         }
-        // Turn 4 never reached the disk, turn 5 did: the slots are of turns 2 and 5.
+        // Write 4 never reached the disk but write 5 did, so the slots hold writes 2 and 5.
         let mut lost = good.clone();
         lost[..SLOT].copy_from_slice(&past[1][..SLOT]);
         refused(&lost);

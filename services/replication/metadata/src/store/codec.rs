@@ -1,11 +1,11 @@
-//! The records in Raft's RocksDB, and its key catalogue.
+//! Encodes the keys and values of the Raft log's RocksDB.
 //!
 //! | key | value |
 //! | --- | --- |
 //! | `l`, index u64 BE | an entry: protobuf `RaftEntry` |
 //! | `p` | the last purged log id: protobuf `RaftLogId` |
 //!
-//! Each value begins with crc32c (u32 LE) over its key and its body, so that a record never passes for another.
+//! Each value starts with a crc32c (u32 LE) of its key and body, so one record cannot be mistaken for another.
 
 use std::path::Path;
 
@@ -18,7 +18,6 @@ use crate::raft::{Entry, LogId, entry_from_wire, entry_to_wire, log_id_from_wire
 /// The key of the last purged log id.
 pub(super) const PURGED: &[u8] = b"p";
 
-/// The key of an entry.
 pub(super) fn entry_key(index: u64) -> [u8; 9] {
     let mut key = [b'l'; 9];
     key[1..].copy_from_slice(&index.to_be_bytes());
@@ -28,7 +27,7 @@ pub(super) fn entry_key(index: u64) -> [u8; 9] {
 /// The first key after all entries.
 pub(super) const ENTRIES_END: &[u8] = b"m";
 
-/// The index of an entry's key.
+/// Parses the log index from an entry's key.
 pub(super) fn index_of(key: &[u8]) -> Option<u64> {
     let index: [u8; 8] = key.strip_prefix(b"l")?.try_into().ok()?;
     Some(u64::from_be_bytes(index))

@@ -1,4 +1,4 @@
-//! The files of one group on one node: RocksDB with the log, the anchor, the snapshots; all writes under one lock.
+//! The files of one group on one node: the RocksDB log, the anchor and the snapshots. One lock serialises all writes.
 
 use std::path::{Path, PathBuf};
 
@@ -11,21 +11,21 @@ use super::codec::{ENTRIES_END, entry_key, entry_value, index_of, purged_value, 
 use super::error::StoreError;
 use crate::raft::{Entry, LogId, log_id_to_wire};
 
-/// A memtable this small keeps the replay of a start short.
+/// A small memtable keeps WAL replay at startup short.
 const MEMTABLE_BYTES: usize = 8 * 1024 * 1024;
 
-/// The open files.
+/// The open files of one group.
 pub(crate) struct Disk {
-    /// The folder with all of it.
+    /// The group's directory.
     pub(super) dir: PathBuf,
     db: RwLock<Option<DB>>,
     writer: Mutex<Writer>,
 }
 
-/// What writing needs, under its lock.
+/// State guarded by the write lock.
 pub(super) struct Writer {
     pub anchor: Anchor,
-    /// Of the entries in the log; where there are none, what was purged.
+    /// Id of the last entry, or the last purged id if the log is empty.
     pub last: Option<LogId>,
     pub purged: Option<LogId>,
 }
@@ -35,17 +35,15 @@ impl Disk {
         Self { dir, db: RwLock::new(Some(db)), writer: Mutex::new(writer) }
     }
 
-    /// Where RocksDB is.
+    /// The RocksDB directory.
     pub(super) fn log_dir(dir: &Path) -> PathBuf {
         dir.join("log")
     }
 
-    /// Where the anchor is.
     pub(super) fn anchor_path(dir: &Path) -> PathBuf {
         dir.join("anchor")
     }
 
-    /// Where the snapshots are.
     pub(super) fn snapshot_dir(dir: &Path) -> PathBuf {
         dir.join("snapshots")
     }
@@ -54,8 +52,7 @@ impl Disk {
         self.writer.lock()
     }
 
-    /// Lets go of RocksDB and its lock on the folder. What is asked afterwards is answered with
-    /// [`StoreError::Closed`].
+    /// Closes RocksDB and releases its directory lock. Later calls fail with [`StoreError::Closed`].
     pub(crate) fn close(&self) {
         let db = self.db.write().take();
         if let Some(db) = db {
@@ -83,7 +80,7 @@ impl Disk {
         self.with_db(|db| db.write_opt(batch, &options))
     }
 
-    /// Adds entries, which follow one another. On the disk, log and anchor, when this returns.
+    /// Appends consecutive entries. The log and the anchor are synced on return.
     pub(super) fn append(&self, entries: &[Entry]) -> Result<(), StoreError> {
         let Some(last) = entries.last().map(|entry| entry.log_id) else { return Ok(()) };
         blocking(|| {
@@ -98,7 +95,7 @@ impl Disk {
         })
     }
 
-    /// Drops the entries after `after`; all where it is `None`.
+    /// Deletes the entries after `after`, or all entries if it is `None`.
     pub(super) fn truncate(&self, after: Option<LogId>) -> Result<(), StoreError> {
         blocking(|| {
             let mut writer = self.writer();
@@ -107,7 +104,7 @@ impl Disk {
                 return Ok(());
             }
             let last = after.max(writer.purged);
-            // The anchor goes first: a crash in between leaves entries that it does not ask for, never the reverse.
+            // Update the anchor first, so that a crash in between leaves extra entries, never missing ones.
             writer.anchor.update(|anchor| anchor.last_log_id = last.as_ref().map(log_id_to_wire))?;
             let mut batch = WriteBatch::default();
             batch.delete_range(entry_key(from).as_slice(), ENTRIES_END);
@@ -117,7 +114,7 @@ impl Disk {
         })
     }
 
-    /// Drops the entries up to and with `upto`.
+    /// Deletes the entries up to and including `upto`.
     pub(super) fn purge(&self, upto: LogId) -> Result<(), StoreError> {
         blocking(|| {
             let mut writer = self.writer();
@@ -137,7 +134,8 @@ impl Disk {
         })
     }
 
-    /// The entries of [start, end) that there are, at most `bytes` of them where that is not `None`, but one at least.
+    /// Reads the existing entries in `start..end`, up to `max_bytes` if given. The first entry is returned even if it
+    /// is larger.
     pub(super) fn read(&self, start: u64, end: u64, bytes: Option<usize>) -> Result<Vec<Entry>, StoreError> {
         let db = self.db()?;
         let db = db.as_ref().ok_or(StoreError::Closed)?;
@@ -168,10 +166,10 @@ impl Disk {
     }
 }
 
-/// Key and value.
+/// A RocksDB key and value.
 type Record = (Box<[u8]>, Box<[u8]>);
 
-/// The records from an index on, in order.
+/// Iterates over the entry records from index `start`, in order.
 pub(super) fn entries_from(db: &DB, start: u64) -> impl Iterator<Item = Result<Record, rocksdb::Error>> + '_ {
     let mut options = rocksdb::ReadOptions::default();
     options.set_iterate_range(entry_key(start).to_vec()..ENTRIES_END.to_vec());
@@ -186,12 +184,12 @@ pub(super) fn rocks(dir: &Path, error: &rocksdb::Error) -> StoreError {
     }
 }
 
-/// How RocksDB is opened, for checking and for use alike.
+/// RocksDB options, used for both validation and normal operation.
 pub(super) fn options(create: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(create);
     options.set_paranoid_checks(true);
-    // Opens just before a corruption or a torn end, and says nothing: the anchor says whether that is enough.
+    // This mode silently stops at a corruption or torn tail. The anchor decides whether enough was recovered.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_write_buffer_size(MEMTABLE_BYTES);
     options.set_max_total_wal_size(8 * MEMTABLE_BYTES as u64);
@@ -200,7 +198,7 @@ pub(super) fn options(create: bool) -> Options {
     options
 }
 
-/// Waits for the disk without holding up the other tasks of this thread.
+/// Runs blocking disk I/O without stalling the other tasks on this thread.
 pub(super) fn blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current() {
         Ok(handle) if handle.runtime_flavor() == RuntimeFlavor::MultiThread => {

@@ -1,55 +1,47 @@
-//! What can be wrong with the store.
+//! Errors of the Raft store.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Why the store cannot be opened or used.
+/// An error from opening or using the store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The disk said no.
+    /// A file operation failed.
     #[error("{}: {source}", path.display())]
     Io {
-        /// Which file or folder.
         path: PathBuf,
-        /// What it said.
         source: io::Error,
     },
-    /// RocksDB said no.
+    /// A RocksDB operation failed.
     #[error("the Raft log in {}: {message}", path.display())]
     RocksDb {
-        /// The folder.
         path: PathBuf,
-        /// What it said.
         message: String,
     },
-    /// Bytes that are not what was written, or less than was. Nothing was changed.
+    /// The data is corrupt or incomplete. The store changed nothing.
     #[error(
         "{} is damaged: {what}. Nothing was changed. Give this machine a new node id and an empty data \
          directory, and keep the damaged directory for investigation. Never reuse this node id with an \
          empty directory", path.display()
     )]
     Damaged {
-        /// Which file or folder.
         path: PathBuf,
-        /// What is missing or wrong.
         what: String,
     },
-    /// A folder of another node, disk, group or cluster.
+    /// The directory belongs to another node, disk, group or cluster.
     #[error("{} belongs to {found}, not to {expected}; start the node that owns this data, or use another directory", path.display())]
     Foreign {
-        /// The folder.
         path: PathBuf,
-        /// Whose it is.
+        /// The owner recorded in the directory.
         found: String,
-        /// Who asked.
+        /// The owner that tried to open it.
         expected: String,
     },
-    /// Written by a newer build.
+    /// The data was written by a newer build.
     #[error("{} was written by a newer release ({what}); run that release. Nothing was changed", path.display())]
     Newer {
-        /// Which file.
         path: PathBuf,
-        /// What this build does not know.
+        /// The version or content that this build does not support.
         what: String,
     },
     /// The node is shutting down.

@@ -1,4 +1,4 @@
-//! openraft's log storage over [`Disk`].
+//! Implements openraft's log storage on top of [`Disk`].
 
 use std::fmt::Debug;
 use std::io;
@@ -12,10 +12,10 @@ use crate::raft::{
     Entry, LogId, TypeConfig, Vote, log_id_from_wire, log_id_to_wire, vote_from_wire, vote_to_wire,
 };
 
-/// How many bytes of entries are sent in one message, unless one entry alone has more.
+/// Size limit of the entries in one message, unless a single entry is larger.
 const SEND_BYTES: usize = 256 * 1024;
 
-/// The log and the vote.
+/// Stores the Raft log and the vote.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     disk: Arc<Disk>,

@@ -1,4 +1,5 @@
-//! openraft's state machine over a [`Machine`]: in memory, rebuilt at a start from the snapshot and the committed log.
+//! Adapts a [`StateMachine`] to openraft. The state is in memory and is rebuilt at startup from the snapshot and the
+//! committed log.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use super::published::{Published, Version};
 use crate::machine::{Machine, Unsupported};
 use crate::raft::{Entry, LogId, ReplyBytes, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
-/// The machine, its versions and its snapshots.
+/// Applies entries, publishes the resulting versions and stores snapshots.
 pub(crate) struct MachineStore<M> {
     disk: Arc<Disk>,
     published: Arc<Published<M>>,
@@ -25,7 +26,7 @@ impl<M> MachineStore<M> {
     }
 }
 
-/// Applies one entry to a version in the making.
+/// Applies one entry to a version that is not published yet.
 pub(super) fn apply_entry<M: Machine>(
     machine: &mut M,
     membership: &mut StoredMembership,
@@ -66,7 +67,7 @@ impl<M: Machine> RaftStateMachine<TypeConfig> for MachineStore<M> {
             let mut membership = before.membership.clone();
             let mut applied = before.applied;
             for (entry, responder) in batch {
-                // A Raft that was stopped may still hand over what the one started after it has applied already.
+                // A stopped Raft instance may still deliver entries that its successor has already applied.
                 if applied.is_some_and(|applied| applied.index >= entry.log_id.index) {
                     continue;
                 }
@@ -76,7 +77,7 @@ impl<M: Machine> RaftStateMachine<TypeConfig> for MachineStore<M> {
             }
             self.published.publish(Version { machine: Arc::new(machine), applied, membership });
         }
-        // Only now: who is answered here finds its change in the state.
+        // Reply only after publishing, so that the caller sees its change in the state.
         for (responder, reply) in replies {
             responder.send(ReplyBytes(reply));
         }
@@ -106,7 +107,7 @@ impl<M: Machine> RaftStateMachine<TypeConfig> for MachineStore<M> {
     }
 }
 
-/// Makes a snapshot of one version while the machine goes on.
+/// Builds a snapshot of one version while later entries are applied.
 pub(crate) struct Builder<M> {
     disk: Arc<Disk>,
     version: Arc<Version<M>>,

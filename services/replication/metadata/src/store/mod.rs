@@ -1,14 +1,17 @@
-//! What Raft keeps on disk: its log in a RocksDB of its own (WAL on, every write synced), its snapshots in checksummed
-//! files, and the *anchor*, a small file that states the vote and how much there must be.
+//! Raft's durable storage: the log in a dedicated RocksDB (WAL on, every write synced), snapshots in checksummed files,
+//! and the *anchor*, a small file that records the vote and how much data must exist.
 //!
-//! Flows in: openraft's reads and writes. Flows out: what was written, or an error that says what is damaged. Must never
-//! open with less than the anchor states, answer before the disk has it, or delete anything at opening: RocksDB by
-//! itself opens silently just before a corruption and forgives a missing end.
+//! The store never opens with less than the anchor records, never acknowledges before a sync, and deletes nothing on
+//! opening. RocksDB alone would silently open just before a corruption and accept a missing tail.
 //!
-//! The order of writes, so that a crash between two of them leaves at least what the anchor states:
-//! append: log, then anchor. Truncate: anchor, then log. Snapshot: file, then anchor, then the older file goes. Purge
-//! only what a snapshot covers. The machine is in memory; `committed` is in the anchor before anything is applied, so
-//! that a restart gives back what was applied, without a quorum.
+//! Writes are ordered so that a crash leaves at least what the anchor records:
+//! - Append: log, then anchor.
+//! - Truncate: anchor, then log.
+//! - Snapshot: file, then anchor, then delete the older file.
+//! - Purge only what a snapshot covers.
+//!
+//! The state machine is in memory. `committed` reaches the anchor before anything is applied, so a restart recovers the
+//! applied state without a quorum.
 
 mod anchor;
 mod codec;

@@ -1,4 +1,4 @@
-//! Opening: read all, check all, and only then write.
+//! Opens a group's store. Everything is read and validated before anything is written.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,12 +21,10 @@ use super::snapshots::read_file;
 use crate::machine::Machine;
 use crate::raft::{LogId, StoredMembership, log_id_from_wire, vote_from_wire};
 
-/// A node with its disk: whose store it is, and who speaks in the group.
+/// A node and its disk. Identifies the owner of a store and the sender of Raft messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Member {
-    /// The node.
     pub node: NodeId,
-    /// Its disk.
     pub disk: DiskUuid,
 }
 
@@ -43,7 +41,7 @@ impl<M> Clone for Store<M> {
 }
 
 impl<M: Machine> Store<M> {
-    /// Opens the folder, making it where there is none. The machine stands where it stood.
+    /// Opens the store in `dir`, creating it if needed, and recovers the applied state.
     pub(crate) fn open(dir: &Path, owner: Member) -> Result<Self, StoreError> {
         fs::create_dir_all(Disk::snapshot_dir(dir)).map_err(StoreError::io(dir))?;
         match Anchor::open(&Disk::anchor_path(dir))? {
@@ -65,7 +63,7 @@ impl<M: Machine> Store<M> {
                 ..RaftAnchor::default()
             },
         )?;
-        // The folder itself must last too, or a vote in it would not.
+        // The directory itself must be durable, or a vote stored in it could be lost.
         sync_folder(dir)?;
         let writer = Writer { anchor, last: None, purged: None };
         let version = Version {
@@ -81,7 +79,8 @@ impl<M: Machine> Store<M> {
 
     fn reopen(dir: &Path, owner: Member, anchor: Anchor) -> Result<Self, StoreError> {
         let scanned = read::<M>(dir, owner, anchor.state())?;
-        // What was read of its log may be in the page cache alone, as with the anchor: opening writes it to a table, and a manifest anew.
+        // As with the anchor, the log may exist only in the page cache. Opening RocksDB flushes it to a table and
+        // writes a new manifest.
         let db = DB::open(&options(false), Disk::log_dir(dir)).map_err(|e| rocks(dir, &e))?;
         anchor.write_anew()?;
         let writer = Writer { anchor, last: scanned.last, purged: scanned.purged };
@@ -104,7 +103,7 @@ impl<M: Machine> Store<M> {
         Uuid::parse_str(&self.disk.writer().anchor.state().cluster_uuid).ok().map(ClusterUuid)
     }
 
-    /// Binds the store to a cluster, for good.
+    /// Binds the store to a cluster permanently.
     pub(crate) fn bind(&self, cluster: ClusterUuid) -> Result<(), StoreError> {
         blocking(|| {
             let mut writer = self.disk.writer();
@@ -120,7 +119,7 @@ impl<M: Machine> Store<M> {
         })
     }
 
-    /// Whether Raft has ever kept anything here.
+    /// Whether Raft has ever stored anything here.
     pub(crate) fn is_initialized(&self) -> bool {
         let writer = self.disk.writer();
         let anchor = writer.anchor.state();
@@ -128,7 +127,8 @@ impl<M: Machine> Store<M> {
     }
 }
 
-/// A crash while it was made leaves an empty log. Anything in it, and the anchor was lost.
+/// Checks a directory that has no anchor. A crash during creation leaves an empty log, so a non-empty log means that
+/// the anchor was lost.
 pub(super) fn refuse_without_anchor<M: Machine>(dir: &Path) -> Result<(), StoreError> {
     let log_dir = Disk::log_dir(dir);
     if log_dir.join("CURRENT").exists() {
@@ -144,7 +144,7 @@ pub(super) fn refuse_without_anchor<M: Machine>(dir: &Path) -> Result<(), StoreE
     Ok(())
 }
 
-/// Reads all that a folder holds, and changes nothing.
+/// Reads and validates the whole store without modifying it.
 pub(super) fn read<M: Machine>(
     dir: &Path,
     owner: Member,
@@ -156,13 +156,13 @@ pub(super) fn read<M: Machine>(
         return Err(StoreError::damaged(log_dir, "it is missing"));
     }
     check_logs(&log_dir)?;
-    // To be read only: opening for use would throw away what it could not read.
+    // Open read-only, because a normal open would discard unreadable data.
     let db = DB::open_for_read_only(&options(false), &log_dir, false)
         .map_err(|error| StoreError::damaged(&log_dir, error.to_string()))?;
     scan::<M>(dir, &db, anchor)
 }
 
-/// Opening would not end where a record is damaged in this way.
+/// Rejects WAL files with a kind of damage that would make RocksDB hang on opening.
 fn check_logs(log_dir: &Path) -> Result<(), StoreError> {
     match endless_rocks_log(log_dir).map_err(StoreError::io(log_dir))? {
         Some(log) => Err(StoreError::damaged(log, "it contains a record of an unknown type")),
@@ -186,7 +186,7 @@ fn check_owner<M: Machine>(dir: &Path, owner: Member, anchor: &RaftAnchor) -> Re
     Ok(())
 }
 
-/// What the files hold together.
+/// The state recovered from the anchor, snapshot and log.
 pub(super) struct Scanned<M> {
     pub last: Option<LogId>,
     pub purged: Option<LogId>,

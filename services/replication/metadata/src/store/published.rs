@@ -1,4 +1,4 @@
-//! The machine as it is now, for readers that wait for nothing.
+//! Publishes the current state machine to readers that must never block.
 
 use std::sync::Arc;
 
@@ -8,19 +8,19 @@ use tokio::sync::watch;
 
 use crate::raft::{LogId, StoredMembership};
 
-/// A version of the machine and where in the log it stands.
+/// A version of the state machine and its position in the log.
 pub(crate) struct Version<M> {
     pub machine: Arc<M>,
     pub applied: Option<LogId>,
     pub membership: StoredMembership,
 }
 
-/// The newest version, and word of newer ones.
+/// The latest version of the state, and a watch channel for newer ones.
 pub(crate) struct Published<M> {
     version: ArcSwap<Version<M>>,
-    /// How many log entries have been applied: the last one's index and one.
+    /// Number of applied log entries, which is the last applied index plus one.
     applied: watch::Sender<u64>,
-    /// Held by who makes the next version.
+    /// Held while the next version is built.
     pub(super) making: Mutex<()>,
 }
 
@@ -45,7 +45,7 @@ impl<M> Published<M> {
     }
 }
 
-/// How many entries there are up to and with one.
+/// Returns the number of entries up to and including `id`.
 pub(crate) fn count(id: Option<&LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }

@@ -29,7 +29,7 @@ const HEAD: usize = 24;
 const CRC: std::ops::Range<usize> = 12..16;
 
 impl Disk {
-    /// Keeps a snapshot and drops the one before. One that is not newer than the one there is let go.
+    /// Saves a snapshot and deletes the previous one. Ignores a snapshot that is not newer than the stored one.
     pub(super) fn save_snapshot(&self, meta: &SnapshotMeta, state: Bytes) -> Result<(), StoreError> {
         let Some(id) = meta.last_log_id else { return Ok(()) };
         blocking(|| {
@@ -48,7 +48,7 @@ impl Disk {
         })
     }
 
-    /// The current snapshot.
+    /// Loads the current snapshot, if there is one.
     pub(super) fn load_snapshot(&self) -> Result<Option<Snapshot>, StoreError> {
         blocking(|| {
             let writer = self.writer();
@@ -82,7 +82,7 @@ fn write_file(path: &Path, meta: &SnapshotMeta, state: Bytes) -> Result<(), Stor
     sync_folder(path)
 }
 
-/// Reads the snapshot at a log id, which must be there.
+/// Reads the snapshot at `id`. A missing file counts as damage.
 pub(super) fn read_file(dir: &Path, id: &LogId) -> Result<Snapshot, StoreError> {
     let path = path_of(dir, id);
     let damaged = |what: &str| StoreError::damaged(&path, what);

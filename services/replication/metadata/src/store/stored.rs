@@ -1,6 +1,7 @@
-//! A group's files as they lie there, for people whose node does not start.
+//! Inspects a group's files offline, for diagnosing a node that does not start.
 //!
-//! In: a folder, whoever has it. Out: how far its log goes, and the machine as a start would have it. Must never change a file.
+//! It reports the extent of the log and the state that a start would recover. It never modifies a file, so another
+//! process may own the directory.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,26 +15,26 @@ use super::open::{Member, read, refuse_without_anchor};
 use super::published::count;
 use crate::machine::Machine;
 
-/// What a group's folder holds.
+/// The contents of a group's directory.
 #[derive(Clone, Debug)]
 pub struct StoredGroup<M> {
-    /// The state.
+    /// The state that a start would recover.
     pub machine: Arc<M>,
-    /// The term that this node has voted in last.
+    /// The term of this node's last vote.
     pub term: u64,
-    /// How many entries the log has had.
+    /// Number of entries ever appended to the log, including purged ones.
     pub entries: u64,
-    /// How many of them a snapshot stands for, and are not kept.
+    /// Number of entries that were purged because a snapshot covers them.
     pub purged: u64,
-    /// How many of them the state is made of.
+    /// Number of entries applied to the state.
     pub applied: u64,
 }
 
 impl<M: Machine> StoredGroup<M> {
-    /// Reads the folder of a node's group. None: it has none yet, and a start makes it.
+    /// Reads a group's directory. `None` if the store has not been created yet.
     ///
     /// # Errors
-    /// Those for which a start would refuse it.
+    /// Fails whenever a start would reject the directory.
     pub fn read(dir: &Path, node: NodeId, disk: DiskUuid) -> Result<Option<Self>, StoreError> {
         let Some(anchor) = Anchor::peek(&Disk::anchor_path(dir))? else {
             refuse_without_anchor::<M>(dir)?;

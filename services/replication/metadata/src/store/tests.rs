@@ -1,4 +1,4 @@
-//! openraft's own suite, what a reopened store gives back, and what a damaged one must never do.
+//! Tests of the Raft store: openraft's storage suite, recovery on reopening, and corruption handling.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -63,7 +63,7 @@ fn create(name: String) -> Change {
     })
 }
 
-/// Everything that was acknowledged.
+/// Everything that the store has acknowledged.
 #[derive(Debug, PartialEq)]
 struct Facts {
     vote: Option<Vote>,
@@ -90,7 +90,7 @@ async fn facts(store: &Store<Catalog>) -> Result<Facts, std::io::Error> {
     })
 }
 
-/// A store with a vote, a purged head, a snapshot, a committed tail over it and an uncommitted end.
+/// Fills a store with a vote, a purged prefix, a snapshot, committed entries after it and an uncommitted tail.
 async fn fill(dir: &Path) -> Facts {
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
     let mut log = store.log();
@@ -102,7 +102,7 @@ async fn fill(dir: &Path) -> Facts {
     drop(log);
     store.disk.close();
     drop(store);
-    // What was recovered from the write-ahead log lies in a table file now, what follows in the write-ahead log.
+    // The recovered entries are now in a table file. Later ones go to the write-ahead log.
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
     let mut log = store.log();
     assert_eq!(store.published.version().applied, Some(id(1, 19)));
@@ -113,7 +113,7 @@ async fn fill(dir: &Path) -> Facts {
     log.save_committed(Some(id(1, 29))).await.unwrap();
     store.disk.close();
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
-    // And some in the write-ahead log again.
+    // Append more entries to the write-ahead log.
     store.disk.append(&(40..50).map(|i| entry(1, i, create(format!("s{i}")))).collect::<Vec<_>>()).unwrap();
     store.log().save_committed(Some(id(1, 44))).await.unwrap();
     store.disk.close();
@@ -191,7 +191,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-/// RocksDB's own diary and lock: no data, and written by whoever looks.
+/// Excludes RocksDB's info log, lock and option files, which hold no data and change on every open.
 fn is_data(path: &Path) -> bool {
     let name = path.file_name().unwrap().to_string_lossy();
     !name.starts_with("LOG") && name != "LOCK" && !name.starts_with("OPTIONS") && name != "IDENTITY"
@@ -205,7 +205,8 @@ fn restore(dir: &Path, good: &BTreeMap<PathBuf, Vec<u8>>) {
     }
 }
 
-/// Opens a damaged store. True: refused, and nothing was changed. A store that opens must hold all that was there.
+/// Opens a damaged store and returns whether it was rejected. Asserts that a rejected store is unmodified and that an
+/// opened one is complete.
 async fn refused(dir: &Path, facts_before: &Facts, what: &str) -> bool {
     let before = files(dir);
     match Store::<Catalog>::open(dir, OWNER) {
@@ -256,7 +257,7 @@ async fn flipped_bits_and_cut_ends_are_refused_and_nothing_is_deleted() {
     println!("seed {seed}");
     let mut state = seed;
     let mut random = move |below: usize| {
-        // xorshift*, enough to pick places.
+        // A simple linear congruential generator is enough to pick offsets.
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) as usize % below.max(1)
     };
@@ -308,6 +309,6 @@ async fn flipped_bits_and_cut_ends_are_refused_and_nothing_is_deleted() {
         assert_eq!(counts[kind].1, 0, "every bit of a {kind} counts");
         assert!(counts[kind].0 > 0);
     }
-    // A table also has filters and statistics, which nothing is read from.
+    // A table also holds filters and statistics that are never read, so some bit flips are harmless.
     assert!(counts["table"].0 > 0);
 }

@@ -1,4 +1,4 @@
-//! The catalog over three nodes with real commands: apply, forward, snapshot, install, restart, leaders that die.
+//! Tests of a multi-node catalog group: applying, forwarding, snapshots, restarts and leader failures.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -44,7 +44,7 @@ async fn any_node_takes_commands_and_shows_them_at_once() {
     }
     let refused = nodes[2].handle().propose(at(9, Change::Genesis(genesis(&net, &[1, 2, 3]))), LONG).await;
     assert_eq!(refused.unwrap().unwrap_err().code, RefusalCode::AlreadyFounded);
-    // Founding again, after a crash of the founder for all it knows, changes nothing.
+    // Bootstrapping again, as a founder would after a crash, changes nothing.
     found(&net, &nodes).await;
 
     let command = create("once");
@@ -177,7 +177,7 @@ async fn a_node_that_was_away_for_longer_than_the_log_gets_a_snapshot() {
     })
     .await;
 
-    // And from its own snapshot and log alone.
+    // The node also recovers from its own snapshot and log alone.
     let before = nodes[2].handle().state();
     for node in &mut nodes {
         node.down().await;
@@ -245,7 +245,7 @@ async fn a_leader_that_is_cut_off_does_nothing_more() {
     make(&nodes[others[0]].handle(), "with-the-rest").await;
     assert!(!has(&nodes[old], "with-the-rest"));
     net.heal();
-    // The same wish again, anywhere: done once, whether the first try's entry survived or not.
+    // Retrying the command on any node applies it once, whether or not the first entry survived.
     nodes[others[1]].handle().propose(lost.clone(), LONG).await.unwrap().unwrap();
     nodes[old].handle().propose(lost, LONG).await.unwrap().unwrap();
     let state = agree(&nodes).await;
@@ -284,7 +284,7 @@ async fn a_founding_that_was_cut_short_goes_on() {
     }
 }
 
-/// The lowest founder may be gone for good.
+/// Other founders can bootstrap, because the lowest one may be permanently lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_that_found_the_same_found_it_once() {
     let (net, mut nodes) = nodes(3, |_| ()).await;
@@ -315,7 +315,7 @@ async fn strangers_and_nodes_with_another_disk_are_refused() {
     let good = header();
     let mut client = RaftServiceClient::connect(format!("http://{}", net.address(1))).await.unwrap();
     let ask = |header: Option<RaftHeader>| RaftBarrierRequest { header, timeout_ms: 30_000 };
-    client.barrier(ask(Some(good.clone()))).await.expect("the good header is good");
+    client.barrier(ask(Some(good.clone()))).await.expect("a valid header is accepted");
     let uuid = uuid::Uuid::from_u128(0xBAD).to_string();
     for bad in [
         RaftHeader { cluster_uuid: uuid.clone(), ..good.clone() },
@@ -335,7 +335,8 @@ async fn strangers_and_nodes_with_another_disk_are_refused() {
         RaftProposeRequest { header: Some(good), command: vec![0xff; 9].into(), timeout_ms: 30_000 };
     assert!(client.propose(nonsense).await.is_err(), "what no machine reads does not enter the log");
 
-    // A wiped disk under a known id: a new uuid, an empty folder. It is told nothing and counts for nothing.
+    // A node with a known id but a wiped disk has a new UUID and an empty directory. It receives no entries and has no
+    // vote.
     nodes[2].down().await;
     let wiped = Node::new(3, &net, |config| config.disk = disk(9)).await;
     nodes[2] = wiped;
@@ -343,7 +344,7 @@ async fn strangers_and_nodes_with_another_disk_are_refused() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(nodes[2].handle().state().cluster(), None);
     assert!(!nodes[2].handle().is_initialized());
-    // Its port is new, and the others' channels stay at the old one: call it as they would.
+    // The node has a new port but the others' channels use the old one, so send their message by hand.
     let mut client = RaftServiceClient::connect(format!("http://{}", net.address(3))).await.unwrap();
     let for_old_disk = RaftHeader { to_node: 3, to_disk: disk(3).to_string(), ..header() };
     client.barrier(ask(Some(for_old_disk))).await.expect_err("it has another disk");
@@ -355,7 +356,7 @@ async fn strangers_and_nodes_with_another_disk_are_refused() {
     }
 }
 
-/// Whoever was told of a change finds it everywhere, and hears where not.
+/// After propagation a change is visible on every node, except those reported as unconfirmed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_is_known_to_all_in_reach_before_somebody_is_told() {
     let (net, mut nodes) = cluster(3, |_| ()).await;

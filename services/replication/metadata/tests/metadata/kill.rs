@@ -1,5 +1,5 @@
-//! SIGKILL at random points of a real process with real files: whatever it had acknowledged is there when the files are
-//! opened again. `MERIDIAN_SEED` repeats a run.
+//! Sends SIGKILL to a real process at random points, and checks that everything it acknowledged is recovered from its
+//! files. `MERIDIAN_SEED` repeats a run.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
@@ -17,7 +17,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tonic::transport::Channel;
 
-/// So many, and on a slow machine up to ten times as many, until enough was acknowledged.
+/// Minimum number of kills. A slow machine runs up to ten times as many, until enough commands were acknowledged.
 const ROUNDS: usize = 40;
 const CHILD: &str = "MERIDIAN_KILL_CHILD";
 const WITHIN: Duration = Duration::from_secs(30);
@@ -30,7 +30,7 @@ impl PeerChannels for Alone {
     }
 }
 
-/// Snapshots and purges often, so that kills hit them too.
+/// Starts a group that snapshots and purges often, so that kills hit those paths too.
 async fn start(dir: &Path) -> CatalogGroup {
     let config = Config {
         heartbeat: Duration::from_millis(50),
@@ -66,7 +66,7 @@ fn say(line: &str) {
     out.write_all(line.as_bytes()).and_then(|()| out.write_all(b"\n")).and_then(|()| out.flush()).unwrap();
 }
 
-/// The process that is killed: this test alone, with the variable set. Otherwise it has nothing to do.
+/// The process that gets killed. Does nothing unless `CHILD_DIR_ENV` is set.
 #[test]
 fn child() {
     let Ok(dir) = std::env::var(CHILD) else { return };
@@ -77,7 +77,8 @@ fn child() {
         say("open");
         handle.bootstrap(at(1, Change::Genesis(genesis())), WITHIN).await.unwrap();
         say("founded");
-        // What was logged but not answered before the kill may be done now: the next name comes after it.
+        // A command logged but not acknowledged before the kill may be applied now, so wait for it before choosing the
+        // next name.
         handle.barrier(WITHIN).await.unwrap();
         for n in handle.state().streams().last().map_or(1, |stream| stream.id.0 + 1).. {
             let create = CreateStream {
@@ -107,7 +108,7 @@ fn what_was_acknowledged_survives_kills_at_any_point() {
     let mut founded = false;
     let mut round = 0;
     while round < ROUNDS || (acked.len() <= ROUNDS && round < 10 * ROUNDS) {
-        // At the start, after the opening, or somewhere in the writing.
+        // Kill during startup, after opening, or while writing.
         let longest = if round < ROUNDS { 250_000 } else { 2_000_000 };
         let patience = Duration::from_micros(random.random_range(0..longest));
         let after = random.random_range(0..4);
@@ -123,7 +124,7 @@ fn what_was_acknowledged_survives_kills_at_any_point() {
             let mut out = BufReader::new(out);
             let mut said = Vec::new();
             let mut line = String::new();
-            // A line without its end was cut by the kill: not said.
+            // A line without a newline was cut off by the kill and is ignored.
             while out.read_line(&mut line).unwrap() > 0 && line.ends_with('\n') {
                 let _ = told.send(());
                 said.push(std::mem::take(&mut line).trim_end().to_owned());
@@ -131,9 +132,9 @@ fn what_was_acknowledged_survives_kills_at_any_point() {
             said
         });
         if after > 0 {
-            // Lines of the test harness count too; that only moves the point.
+            // Lines from the test harness count too, which only shifts the kill point.
             for _ in 0..after + 2 {
-                hear.recv_timeout(WITHIN).expect("the child says something");
+                hear.recv_timeout(WITHIN).expect("the child prints a line");
             }
         }
         std::thread::sleep(patience);
@@ -152,7 +153,7 @@ fn what_was_acknowledged_survives_kills_at_any_point() {
             }
         }
 
-        // What a restart shows before it has heard of anyone.
+        // Check the state right after a restart, before any Raft traffic.
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         runtime.block_on(async {

@@ -1,4 +1,4 @@
-//! Nodes that come to a running group and go from it: learner, voter, removed, with leaders killed in between.
+//! Tests of adding, promoting and removing nodes in a running group, with leader failures in between.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use meridian_wire::v1::raft_service_client::RaftServiceClient;
 use meridian_wire::v1::{RaftBarrierRequest, RaftHeader};
 use meridian_wire::{ApiError, Reason};
 
-/// Has a node keep the group's members what the catalog says, whenever it leads.
+/// Spawns a task that reconciles the group's membership with the catalog whenever `node` leads.
 fn keep(node: &Node) {
     let handle = node.handle();
     let catalog = handle.clone();
@@ -44,7 +44,7 @@ async fn change(node: &Node, change: Change) {
     node.handle().propose(at(5, change), LONG).await.unwrap().unwrap();
 }
 
-/// All that are up, but for one, know these voters and learners.
+/// Waits until all running nodes, apart from `except`, report these voters and learners.
 async fn members(nodes: &[Node], but: Option<u32>, voters: &[u32], learners: &[u32]) {
     let ids = |ids: &[u32]| ids.iter().map(|&id| NodeId(id)).collect::<Vec<_>>();
     until(&format!("voters {voters:?}, learners {learners:?}"), || {
@@ -62,7 +62,7 @@ async fn nodes_come_vote_and_go_while_leaders_die() {
     nodes.iter().for_each(keep);
     make(&nodes[0].handle(), "before").await;
 
-    // The fourth learns: four would let no more of them fail than three.
+    // The fourth node stays a learner, because four voters tolerate no more failures than three.
     nodes.push(Node::new(4, &net, |_| ()).await);
     keep(&nodes[3]);
     assert!(nodes[3].handle().state().cluster().is_none());
@@ -72,7 +72,7 @@ async fn nodes_come_vote_and_go_while_leaders_die() {
     assert_eq!(nodes[3].handle().status().role, Role::Learner);
     make(&nodes[3].handle(), "asked-of-a-learner").await;
 
-    // With the fifth both vote, although the leader has just died.
+    // With a fifth node both become voters, even though the leader has just died.
     let dead = leader(&nodes).await;
     nodes[dead].down().await;
     nodes.push(Node::new(5, &net, |_| ()).await);
@@ -85,7 +85,7 @@ async fn nodes_come_vote_and_go_while_leaders_die() {
     keep(&nodes[dead]);
     members(&nodes, None, &[1, 2, 3, 4, 5], &[]).await;
 
-    // One that is gone for good is removed, and then the one that leads.
+    // Remove a permanently lost node, and then the leader.
     nodes[dead].down().await;
     let lost = nodes[dead].id;
     change(&nodes[other], Change::RemoveNode(NodeId(lost))).await;
@@ -104,7 +104,7 @@ async fn nodes_come_vote_and_go_while_leaders_die() {
     assert_eq!(state.nodes().map(|node| node.id.0).collect::<Vec<_>>(), rest);
     assert_eq!(state.streams().count(), 4);
 
-    // What a removed node says counts no more.
+    // Messages from a removed node are rejected.
     let header = RaftHeader {
         group: "catalog".into(),
         cluster_uuid: CLUSTER.to_string(),
@@ -120,7 +120,7 @@ async fn nodes_come_vote_and_go_while_leaders_die() {
     let status = client.barrier(ask).await.unwrap_err();
     assert_eq!(ApiError::from_status(&status).unwrap().reason, Reason::NodeRemoved);
 
-    // One of three may fail, as before.
+    // The three remaining voters still tolerate one failure.
     nodes[stays].down().await;
     let last = nodes.iter().position(Node::is_up).unwrap();
     make(&nodes[last].handle(), "with-two-of-three").await;

@@ -1,4 +1,5 @@
-//! Raft's messages are made, sent and answered on its own runtime: what stands still elsewhere in a node holds up none of it.
+//! Tests that Raft messages are handled on the group's own runtime, so that a stall elsewhere in the node does not
+//! delay them.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -13,7 +14,7 @@ use tempfile::TempDir;
 use tonic::Request;
 use tonic::transport::Channel;
 
-/// Knows no way, and notes which threads ask for one.
+/// Fails every channel request and records the name of the requesting thread.
 #[derive(Default)]
 struct NoWays(Mutex<Vec<String>>);
 
@@ -41,7 +42,7 @@ fn a_vote_is_given_though_the_runtime_that_took_the_call_stands_still() {
         pre_vote: false,
     };
     let mut call = pin!(servers.vote(Request::new(request)));
-    // Once, and from here on this runtime runs nothing: whatever is done now is done elsewhere.
+    // Poll once and then leave this runtime idle, so that any progress happens on another one.
     let first = main.block_on(async { futures::poll!(call.as_mut()) });
     let start = std::time::Instant::now();
     while group.handle().status().term != 7 {
@@ -67,7 +68,7 @@ async fn ways_to_others_are_asked_for_on_the_groups_own_threads() {
     for node in 1..=3 {
         net.place(node, listener.local_addr().unwrap());
     }
-    // Asks the two others for their votes, and a barrier asks whoever may lead.
+    // The bootstrap requests votes from the other two nodes, and the barrier contacts any known leader.
     let founding = at(1, meridian_metadata::catalog::Change::Genesis(genesis(&net, &[1, 2, 3])));
     assert!(group.handle().bootstrap(founding, Duration::from_secs(3)).await.is_err(), "alone");
     assert!(group.handle().barrier(Duration::from_millis(100)).await.is_err(), "alone");

@@ -1,4 +1,4 @@
-//! Both ends of a link's connections, and the network between them: what the shells of `Connections` and `Feed` do.
+//! Simulates the drivers of `Connections` and `Feed`, and the network between them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use rand::RngExt;
 use super::laws::FRAME_MAX;
 use super::{Conn, Event, Reply, SHARDS, Session, Side, World, bytes_of};
 
-/// Read and pushed at a time.
+/// The feed's read size.
 const CHUNK: u64 = 2_000;
 
 impl World {
-    // ---- the network
+    // Network.
 
     pub(super) fn connect(&mut self) {
         let life = self.sink_life;
@@ -59,7 +59,7 @@ impl World {
         }
     }
 
-    /// The connection is gone. The sink hears of it soon; or never, if the network swallows that too.
+    /// Cuts a connection. The sink notices soon, or never if the network drops the notification too.
     pub(super) fn end_connection(&mut self, id: u64) {
         let told = self.rng.random_bool(0.7);
         let Some(conn) = self.conns.get_mut(&id) else { return };
@@ -139,7 +139,7 @@ impl World {
         }
     }
 
-    // ---- the source's end
+    // Source side.
 
     pub(super) fn request(&mut self, conn: u64, request: LinkEffect) {
         if !self.reaches(conn) {
@@ -182,7 +182,7 @@ impl World {
         }
     }
 
-    /// The follower of a shard looks at it, and says so some time later.
+    /// Sends a shard's mark, after a delay, to every session that watches it.
     pub(super) fn advanced(&mut self, no: usize) {
         let follows =
             |conn: &Conn| conn.session.as_ref().is_some_and(|session| session.followed.contains(&no));
@@ -195,7 +195,7 @@ impl World {
         }
     }
 
-    /// A replica has left the node after it was asked for.
+    /// Rejects the fetches of shards whose replica has left the connection's node.
     pub(super) fn end_what_has_left(&mut self, conn: u64) {
         let Some(node) = self.conns.get(&conn).map(|conn| conn.node) else { return };
         for no in 0..SHARDS {
@@ -267,7 +267,7 @@ impl World {
         self.feed(conn, input);
     }
 
-    // ---- the sink's end
+    // Sink side.
 
     pub(super) fn response(&mut self, id: u64, reply: Reply) {
         if !self.reaches(id) {

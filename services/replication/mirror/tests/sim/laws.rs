@@ -1,4 +1,4 @@
-//! What must hold after every step (docs/internals/invariants.md: laws 1, 3, 4, 5 and 8, as far as a link is concerned).
+//! Checks the link's part of invariants 1, 3, 4, 5 and 8 (docs/internals/invariants.md) after every step.
 
 use meridian_shard::Ack;
 use meridian_storage::Frame;
@@ -6,15 +6,15 @@ use meridian_storage::Frame;
 use super::SHARDS;
 use super::site::Shard;
 
-/// The largest frame of the simulation, with room.
+/// An upper bound on the size of a simulated frame.
 pub const FRAME_MAX: u64 = 3_000;
 
 pub struct Laws {
     seed: u64,
-    /// All that each origin shard has ever committed.
+    /// Every frame that each origin shard has ever committed.
     committed: Vec<Vec<Frame>>,
     frozen: Option<usize>,
-    /// Handed to the copies and not yet known to be durable: shard, seq, bytes.
+    /// Shard, last seq and size of each batch that is handed to a mirror and not yet known to be durable.
     in_hand: Vec<(usize, u64, u64)>,
 }
 
@@ -23,14 +23,14 @@ impl Laws {
         Self { seed, committed: vec![Vec::new(); SHARDS], frozen: None, in_hand: Vec::new() }
     }
 
-    /// Notes what the origin has committed.
+    /// Records the origin's newly committed frames.
     pub fn follow(&mut self, no: usize, origin: &Shard) {
         if self.frozen == Some(no) {
             return;
         }
         let known = self.committed[no].len();
         let committed = origin.committed() as usize;
-        // Law 1 over a restart: a leader that has applied through its epoch's first frame has all that was committed.
+        // Invariant 1 across restarts: a leader that has applied its epoch's first frame has every committed frame.
         assert!(
             committed >= known || !origin.is_ready(),
             "seed {}: {no} was committed to {known}",
@@ -41,12 +41,12 @@ impl Laws {
         }
     }
 
-    /// The origin is about to get another history: the copy's law stays the old one.
+    /// Stops recording a shard whose origin is about to diverge, so that the mirror is checked against the old history.
     pub fn freeze(&mut self, no: usize) {
         self.frozen = Some(no);
     }
 
-    /// Law 1: what is acknowledged is on the disk.
+    /// Invariant 1: every acknowledged frame is on disk.
     pub fn acked(&self, no: usize, ack: Ack, origin: &Shard) {
         let stored = origin.durable.get(ack.seq.0 as usize - 1);
         let stored =
@@ -59,15 +59,15 @@ impl Laws {
         );
     }
 
-    /// Law 4: only what is committed leaves.
+    /// Invariant 4: only committed frames leave the region.
     pub fn pushed(&self, no: usize, frames: &[Frame]) {
         for frame in frames {
             self.is_committed(no, frame, "left its region");
         }
     }
 
-    /// Laws 3 and 5: a copy is a prefix of its origin's committed log, byte for byte. (That it has no hole and no twin
-    /// is checked where it is flushed.)
+    /// Invariants 3 and 5: a mirror is a byte-exact prefix of its origin's committed log. Gaps and duplicates are
+    /// checked at flush time.
     pub fn copied(&self, no: usize, frame: &Frame) {
         self.is_committed(no, frame, "was appended to the copy");
     }
@@ -81,7 +81,7 @@ impl Laws {
         );
     }
 
-    /// In the end a copy holds all.
+    /// Asserts that the mirror has every committed frame and no fault.
     pub fn caught_up(&self, no: usize, copy: &Shard) {
         assert!(copy.durable == self.committed[no], "seed {}: copy {no} differs", self.seed);
         assert!(!copy.has_faulted(), "seed {}: copy {no} has faulted", self.seed);
@@ -93,17 +93,16 @@ impl Laws {
         }
     }
 
-    /// The copies' process has ended: nothing is in hand.
+    /// Discards the buffered batches after the sink has crashed.
     pub fn hand_over_nothing(&mut self) {
         self.in_hand.clear();
     }
 
-    /// Law 8: what may still come, on each connection, and what waits to be stored are within the credit, but for one frame of
-    /// each connection.
+    /// Invariant 8: unused credit plus buffered bytes stay within the budget, apart from one frame per connection.
     pub fn credit(&mut self, credit: u64, may_come: &[i64], most_connections: u64, copies: &[Shard]) {
         self.in_hand.retain(|&(no, seq, _)| copies[no].applied() < seq);
         let waiting: u64 = self.in_hand.iter().map(|&(_, _, bytes)| bytes).sum();
-        // What was overdrawn on a connection that is gone is still stored, and no longer owed by anyone.
+        // The overdraft of a closed connection is still buffered, but no connection accounts for it.
         let overdrawn = (most_connections - 1) * FRAME_MAX;
         let held = may_come.iter().sum::<i64>().saturating_add_unsigned(waiting);
         let most = credit.max(waiting) + overdrawn;

@@ -1,10 +1,9 @@
-//! A link between two sites in simulated time: everything that can happen to it comes from one seed.
+//! Deterministic simulation of a link between two sites, driven by one seed.
 //!
-//! The cores are the real ones (`Replica` at both ends, `Feed`, `Connections`). The source's region has one node or some, of which each
-//! holds some of the shards: one replica stands for all of a shard's, as if they were never apart. Simulated are what their
-//! shells do: channels
-//! that keep an order and take their time, a disk that does so too, a network like TCP (in order, cut at any message,
-//! what was on its way gone; or silent for ever), processes that end at any moment, clocks that jump.
+//! It runs the real cores (`Replica` at both ends, `Feed` and `Connections`). The source region has one or more nodes
+//! that each hold some shards; a single replica stands in for all replicas of a shard. The drivers are simulated:
+//! ordered channels and disks with delays, a TCP-like network that can be cut at any message or go silent forever,
+//! process crashes and clock jumps.
 
 mod ends;
 mod laws;
@@ -32,14 +31,14 @@ use laws::Laws;
 use site::{Seen, Shard};
 
 pub const SHARDS: usize = 3;
-/// For how long faults happen, in milliseconds.
+/// How long faults are injected.
 const CHAOS: u64 = 2_500;
-/// How long it may then take until all is well.
+/// How long the link may take to converge after the faults stop.
 const HEALING: u64 = 600_000;
-/// The clocks' zero, so that they can jump back.
+/// The clocks' starting value, which leaves room to jump back.
 const EPOCH: u64 = 10_000_000;
 
-/// What the seeds have met, so that a test knows that it tested.
+/// Counts the situations that the seeds have exercised, so that a test can assert its coverage.
 #[derive(Debug, Default)]
 pub struct Met {
     pub mirrored: u64,
@@ -68,7 +67,7 @@ enum Side {
     Sink,
 }
 
-/// What goes to the sink.
+/// A message from the source to the sink.
 enum Reply {
     Feed(FeedEffect),
     Pong(Duration),
@@ -79,23 +78,23 @@ enum Event {
     Flush(Side, usize),
     Checkpoint(Side),
     Start(Side),
-    /// On its way to the source.
+    /// A message in flight to the source.
     Request(u64, LinkEffect),
-    /// On its way to the sink.
+    /// A message in flight to the sink.
     Response(u64, Reply),
     /// A disk read of the source.
     Look(u64, FeedEffect),
     Advanced(u64, usize, SourceMark),
     Tell(u64, u64),
-    /// The sink's follower of a shard looks at it.
+    /// The sink's watcher reads a shard's state.
     Show(u64, usize),
     Copy(u64, usize, Box<CopyState>),
     Append(u64, usize, LeaderEpoch, Vec<Frame>),
     Tick(u64),
     Connect(u64),
-    /// An attempt at a connection comes to something.
+    /// An attempt to open an extra connection completes.
     Open(u64, NodeId, u64),
-    /// The sink hears that a connection is gone.
+    /// The sink notices that a connection is lost.
     Lost(u64),
     Fault,
 }
@@ -108,15 +107,15 @@ struct Session {
     pushed: u64,
 }
 
-/// A connection, as the network sees it.
+/// The network's view of a connection.
 struct Conn {
     on: ConnectionId,
     node: NodeId,
     open: bool,
-    /// It swallows everything.
+    /// Whether the connection silently drops all messages.
     swallows: bool,
     session: Option<Session>,
-    /// By the sink: what was given and not given back, and what came.
+    /// Credit that the sink has granted and not withdrawn, in bytes.
     given: u64,
     received: u64,
 }
@@ -128,25 +127,25 @@ pub struct World {
     skew: [i64; 2],
     events: BTreeMap<(u64, u64), Event>,
     next_event: u64,
-    /// When the last message of each channel arrives: they keep their order.
+    /// The arrival time of each channel's last message, used to preserve order.
     channels: BTreeMap<(&'static str, u64), u64>,
     source: Vec<Shard>,
     sink: Vec<Shard>,
     source_up: bool,
     sink_up: bool,
     boot: u64,
-    /// Counts the sink's processes: what was on its way in one that ended is gone.
+    /// Counts the sink's restarts. Events from an earlier generation are dropped.
     sink_life: u64,
     link: Connections,
     config: LinkConfig,
-    /// The connections that either end believes in.
+    /// The connections that at least one end considers open.
     conns: BTreeMap<u64, Conn>,
     next_conn: u64,
-    /// Those that the sink believes in.
+    /// The connections that the sink considers open.
     believes: BTreeMap<ConnectionId, u64>,
-    /// Connections that are being opened, and which attempt counts.
+    /// The current attempt number of each connection being opened.
     opening: BTreeMap<NodeId, u64>,
-    /// The nodes of the source's region, which of them hold each shard, and until when one is out of reach.
+    /// The number of nodes in the source region.
     nodes: u32,
     holders: Vec<BTreeSet<NodeId>>,
     down: (NodeId, u64),
@@ -158,7 +157,7 @@ pub struct World {
     rewritten: Option<usize>,
     batches: Vec<(Bytes, u32)>,
     slow_disk: [u64; 2],
-    /// The source's next disk read never answers.
+    /// Whether the source's next disk read never completes.
     loses_a_read: bool,
     way: u64,
     laws: Laws,
@@ -226,7 +225,7 @@ impl World {
         world
     }
 
-    /// Runs a world in which the faults end, and everything then gets well. Returns its trace.
+    /// Injects faults, stops them and waits for the link to converge. Returns the trace hash and the coverage.
     pub fn heal(mut self) -> (u64, Met) {
         self.chaos();
         self.calm();
@@ -234,10 +233,10 @@ impl World {
         (self.trace.finish(), self.met)
     }
 
-    /// Runs a world in which the source comes back with another history of one shard.
+    /// Runs a scenario in which the source restarts with a diverged history of one shard.
     pub fn rewrite(mut self) -> (u64, Met) {
         self.chaos();
-        // Something must be there to differ from.
+        // The mirror needs at least one frame to diverge from.
         while self.sink.iter().all(|shard| shard.durable.is_empty()) {
             self.next();
         }
@@ -253,7 +252,7 @@ impl World {
         self.source[no].rewind(keep, promises_too);
         self.rewritten = Some(no);
         self.laws.freeze(no);
-        // Some more of the new history, so that it is now shorter, now longer than the copy.
+        // Extend the new history, so that it is sometimes shorter and sometimes longer than the mirror.
         for _ in 0..self.rng.random_range(0..200) {
             self.next();
         }
@@ -264,7 +263,7 @@ impl World {
         match fault.map(|fault| fault.reason) {
             Some(FaultReason::ChainDiffers) => self.met.differing += 1,
             Some(FaultReason::OriginShorter) => self.met.shorter += 1,
-            other => panic!("seed {}: the link should be faulted, and is {other:?}", self.seed),
+            other => panic!("seed {}: the link should be faulted, but is {other:?}", self.seed),
         }
         assert_eq!(status.faults.len(), 1, "seed {}: {:?}", self.seed, status.faults);
         (self.trace.finish(), self.met)
@@ -276,7 +275,7 @@ impl World {
         }
     }
 
-    /// No more faults; what is down comes back.
+    /// Stops injecting faults. Crashed processes still restart.
     fn calm(&mut self) {
         self.quiet = true;
         self.slow_disk = [0, 0];
@@ -300,7 +299,7 @@ impl World {
         self.met.stalls += status.stalls;
     }
 
-    /// Caught up, everything durable, told so, and all credit given back.
+    /// Whether all shards are caught up, durable and reported, and all credit is refunded.
     fn is_well(&self) -> bool {
         let believed = || self.believes.values().filter_map(|conn| self.conns.get(conn)?.session.as_ref());
         if believed().count() != self.believes.len() || !self.believes.contains_key(&ConnectionId::Main) {
@@ -337,7 +336,7 @@ impl World {
         )
     }
 
-    /// The time at a site.
+    /// Returns a site's skewed clock.
     fn time(&self, side: Side) -> Timestamp {
         Timestamp((EPOCH + self.now).saturating_add_signed(self.skew[side as usize]))
     }
@@ -347,7 +346,7 @@ impl World {
         self.next_event += 1;
     }
 
-    /// After what was sent on the same channel before.
+    /// Schedules an event no earlier than the previous one on the same channel.
     fn in_order(&mut self, channel: (&'static str, u64), delay: u64, event: Event) {
         let at = (self.now + delay).max(self.channels.get(&channel).copied().unwrap_or(0));
         self.channels.insert(channel, at);
@@ -424,7 +423,7 @@ impl World {
         if !self.believes.is_empty() && self.rewritten.is_none() {
             let believed = self.believes.values().filter_map(|conn| self.conns.get(conn));
             let may_come: Vec<i64> = believed.map(|conn| conn.given as i64 - conn.received as i64).collect();
-            // The main one, and one to each node: the main one's node may have had a connection before.
+            // The main connection plus one per node, since its node may already have an extra connection.
             let most_connections = 1 + u64::from(self.nodes);
             self.laws.credit(self.config.credit_bytes, &may_come, most_connections, &self.sink);
         }
@@ -444,7 +443,7 @@ impl World {
         }
     }
 
-    // ---- the sites
+    // Sites.
 
     fn start(&mut self, side: Side) {
         self.boot += 1;
@@ -505,7 +504,7 @@ impl World {
         self.saw(side, no, seen);
     }
 
-    /// What follows from a step of a replica.
+    /// Checks a replica's outputs and schedules the resulting flush and notifications.
     fn saw(&mut self, side: Side, no: usize, seen: Vec<Seen>) {
         for one in seen {
             match (side, one) {
@@ -533,7 +532,7 @@ impl World {
         }
     }
 
-    /// A round is synced: some of what was queued.
+    /// Syncs a random prefix of a shard's queued writes.
     fn flush(&mut self, side: Side, no: usize) {
         if !self.flushing[side as usize][no] {
             return;
@@ -576,7 +575,7 @@ impl World {
         }
     }
 
-    // ---- the faults
+    // Faults.
 
     fn fault(&mut self) {
         if self.quiet {
@@ -639,7 +638,7 @@ impl World {
     }
 }
 
-/// Some of the nodes, one at least.
+/// Returns a random non-empty subset of the nodes.
 fn some_nodes(rng: &mut Rng, nodes: u32) -> BTreeSet<NodeId> {
     let mut some: BTreeSet<NodeId> = (1..=nodes).map(NodeId).filter(|_| rng.random_bool(0.4)).collect();
     some.insert(NodeId(rng.random_range(1..=nodes)));

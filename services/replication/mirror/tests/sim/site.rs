@@ -1,7 +1,6 @@
-//! A region's node, reduced to what a link meets: replicas over a volume and an index in memory.
+//! A simulated node, reduced to replicas over an in-memory volume and index.
 //!
-//! What is flushed survives a crash, and of what was on its way to the disk any prefix; the index goes back to its
-//! last checkpoint.
+//! A crash preserves the flushed writes and any prefix of the queued ones. The index reverts to its last checkpoint.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,9 +13,9 @@ use meridian_types::{Boot, Hlc, LeaderEpoch, NodeId, Offset, Partition, Seq, Sha
 
 const NODE: NodeId = NodeId(1);
 
-/// What the checkers want to know of.
+/// An output of a replica that the invariant checks inspect.
 pub enum Seen {
-    /// A frame went into the log.
+    /// A frame was appended to the log.
     Appended(Frame),
     /// A publish was acknowledged.
     Acked(Ack),
@@ -60,7 +59,7 @@ impl Index {
     }
 }
 
-/// What a process knows of a shard.
+/// A shard's volatile state, which is lost in a crash.
 struct Life {
     replica: Replica,
     queued: VecDeque<Queued>,
@@ -73,7 +72,7 @@ struct Life {
 pub struct Shard {
     pub id: ShardId,
     home: Home,
-    /// The frames on the disk: frame n at n − 1.
+    /// The frames on disk. Frame n is at index n − 1.
     pub durable: Vec<Frame>,
     promised: LeaderEpoch,
     checkpoint: Index,
@@ -86,14 +85,14 @@ impl Shard {
         Self { id, home, durable, promised, checkpoint, life: None }
     }
 
-    /// A process opens the shard, replays what its index lacks, and asks for a leadership.
+    /// Opens the shard, replays the frames missing from its index and starts an election.
     pub fn start(&mut self, boot: u64, now: u64, seen: &mut Vec<Seen>) {
         let index = self.checkpoint.clone();
         let recovery =
             Recovery { applied: index.applied, lanes: index.lanes.clone(), promised: self.promised };
         let mut replica = Replica::recover(self.id, NODE, Boot(boot), self.home, recovery, 64);
         for frame in &self.durable[index.seq().0 as usize..] {
-            replica.replay(frame).expect("what is on the disk is in order");
+            replica.replay(frame).expect("the frames on disk are in order");
         }
         let election = SoleReplica { node: NODE, boot: Boot(boot) }
             .begin(self.id, replica.promised(), replica.end().end())
@@ -103,7 +102,7 @@ impl Shard {
         self.step(Input::Fence { epoch }, now, seen);
     }
 
-    /// The process ends. Of what was queued the first `keep` entries had reached the disk, unreported.
+    /// Crashes the process. The first `retained` queued writes reach the disk without being confirmed.
     pub fn crash(&mut self, keep: usize) {
         let Some(life) = self.life.take() else { return };
         for queued in life.queued.into_iter().take(keep) {
@@ -143,7 +142,7 @@ impl Shard {
                 | Effect::Send { .. }
                 | Effect::Feed { .. }
                 | Effect::StopFeeding => {
-                    panic!("a region of one node has nobody to follow it")
+                    panic!("a single-node region has no followers")
                 }
                 Effect::Fault(fault) => life.fault = Some(fault),
             }
@@ -154,7 +153,7 @@ impl Shard {
         self.step(Input::Publish(publish), now, seen);
     }
 
-    /// The disk confirms the oldest entry. Whether there was one.
+    /// Confirms the oldest queued write. Returns false if there was none.
     pub fn flush_one(&mut self, now: u64, seen: &mut Vec<Seen>) -> bool {
         let Some(life) = &mut self.life else { return false };
         match life.queued.pop_front() {
@@ -178,7 +177,7 @@ impl Shard {
         self.life.as_ref().map_or(0, |life| life.queued.len())
     }
 
-    /// The index's durable flush.
+    /// Makes the current index durable.
     pub fn checkpoint(&mut self) {
         if let Some(life) = &self.life {
             self.checkpoint = life.index.clone();
@@ -193,7 +192,7 @@ impl Shard {
         self.life.as_ref().map_or(0, |life| life.index.seq().0)
     }
 
-    /// How many frames it has appended; of a process that is down, how many are on its disk.
+    /// Returns the number of appended frames, or of frames on disk while the process is down.
     pub fn appended(&self) -> u64 {
         self.life.as_ref().map_or(self.durable.len() as u64, |life| life.replica.marks().appended.0)
     }
@@ -206,7 +205,7 @@ impl Shard {
         self.life.as_ref().is_some_and(|life| life.fault.is_some())
     }
 
-    /// As the source's end of a link sees it.
+    /// Returns the shard's mark as a link's source.
     pub fn source_mark(&self) -> SourceMark {
         let index = self.life.as_ref().map(|life| &life.index);
         SourceMark {
@@ -218,7 +217,7 @@ impl Shard {
         }
     }
 
-    /// As the copy's end of a link sees it.
+    /// Returns the shard's state as a mirror, or `None` while the process is down.
     pub fn copy_state(&self) -> Option<CopyState> {
         let life = self.life.as_ref()?;
         let marks = life.replica.marks();
@@ -241,7 +240,7 @@ impl Shard {
         })
     }
 
-    /// The chain through an applied frame.
+    /// Returns the chain hash at an applied frame.
     pub fn chain_at(&self, seq: Seq) -> Option<Chain> {
         match seq.0 {
             0 => Some(Chain::GENESIS),
@@ -250,7 +249,7 @@ impl Shard {
         }
     }
 
-    /// The applied frames from `from` on: at least one, if there is one.
+    /// Returns applied frames starting at `from`, up to `max_bytes` but at least one if available.
     pub fn read(&self, from: Seq, max_bytes: u64) -> Vec<Frame> {
         let mut bytes = 0;
         let applied = &self.durable[..self.applied() as usize];
@@ -262,7 +261,8 @@ impl Shard {
         read.cloned().collect()
     }
 
-    /// An operator puts an old disk in place: only the first `keep` frames are left, and what was promised, perhaps not.
+    /// Simulates restoring an old disk: only the first `retained` frames remain, and the promised epoch is optionally
+    /// reset.
     pub fn rewind(&mut self, keep: usize, promises_too: bool) {
         assert!(self.life.is_none());
         self.durable.truncate(keep);

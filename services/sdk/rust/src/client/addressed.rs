@@ -1,6 +1,6 @@
-//! Calls that a certain node of the cluster is to answer, or any of several: whichever node the client is connected to passes
-//! them on. One of an older version does not, so there, and where a node is not reached from there, it is dialled at the address
-//! that it advertises, if that leads to it.
+//! Calls that must be served by one of a set of nodes. The connected node normally forwards them. If it is too old or
+//! cannot reach the target, the target is dialled at its advertised address, after checking that the address leads to
+//! it.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,13 +18,13 @@ use tonic::{Request, Response, Status};
 use super::{Channel, Client, MESSAGE_BYTES, NodeIndex};
 use crate::fault::{self, Fault};
 
-/// How long an advertised address is tried.
+/// Connect timeout for an advertised address.
 const DIAL_WITHIN: Duration = Duration::from_secs(2);
 
-/// ClusterService, as a certain node gives it.
+/// A `ClusterService` client that can address a specific node.
 pub(crate) type ClusterClient = ClusterServiceClient<InterceptedService<Channel, For>>;
 
-/// Names the node that a call is for; none: whichever hears it.
+/// Adds the header that names a call's target node. With `None`, the receiving node serves the call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct For(Option<NodeId>);
 
@@ -37,7 +37,7 @@ impl Interceptor for For {
     }
 }
 
-/// Whichever node is at the other end.
+/// Creates a client for whichever node the channel leads to.
 pub(crate) fn cluster(channel: Channel) -> ClusterClient {
     cluster_for(channel, None)
 }
@@ -47,29 +47,29 @@ fn cluster_for(channel: Channel, node: Option<NodeId>) -> ClusterClient {
         .max_decoding_message_size(MESSAGE_BYTES)
 }
 
-/// The node that gave an answer, if it is of a version that says so.
+/// Returns the node that served a response, if its version reports that.
 fn answered_by(metadata: &MetadataMap) -> Option<NodeId> {
     metadata.get(NODE_KEY)?.to_str().ok()?.parse().ok().map(NodeId)
 }
 
-/// What a node at the other end does with calls that are for others.
+/// Whether the connected node forwards calls meant for other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Behind {
     PassesOn,
-    /// It is of an older version, and answers everything itself.
+    /// The node, which has this ID, is an older version and serves every call itself.
     Alone(NodeId),
 }
 
-/// The nodes that are to answer, and how they are reached.
+/// The nodes that may serve a call, and the direct channels to them.
 pub(crate) struct Addressed {
     nodes: Vec<NodeId>,
-    /// Which of them is asked: one that answers stays.
+    /// Selects the node to call. It advances only after a retryable failure.
     turn: AtomicUsize,
-    /// Those that had to be dialled.
+    /// Channels to the nodes that had to be dialled directly.
     dialled: Mutex<HashMap<NodeId, Channel>>,
 }
 
-/// Unless it is kept, the next call goes to the next node; also where this one is given up on the way.
+/// Advances the cursor when dropped unless `stays` is set, so that a cancelled call also moves on to the next node.
 struct Turn<'a> {
     turn: &'a AtomicUsize,
     at: usize,
@@ -79,7 +79,7 @@ struct Turn<'a> {
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         if !self.is_kept {
-            // Of calls that run at once the first one decides.
+            // Among concurrent calls, only the first advances the cursor.
             let next = self.at.wrapping_add(1);
             let _ = self.turn.compare_exchange(self.at, next, Ordering::Relaxed, Ordering::Relaxed);
         }
@@ -87,12 +87,12 @@ impl Drop for Turn<'_> {
 }
 
 impl Addressed {
-    /// At least one node.
+    /// `nodes` must not be empty.
     pub(crate) fn new(nodes: Vec<NodeId>) -> Self {
         Self { nodes, turn: AtomicUsize::new(0), dialled: Mutex::default() }
     }
 
-    /// One try, by way of the node `at` a channel.
+    /// Makes one attempt through the connected node `via`.
     pub(crate) async fn call<T, F>(
         &self,
         client: &Client,
@@ -125,7 +125,7 @@ impl Addressed {
             Behind::Alone(_) => None,
             Behind::PassesOn => match call(cluster_for(channel.clone(), Some(node))).await {
                 Err(status) if is_out_of_reach(&status) => Some(status),
-                // A balancer led to a node that does not.
+                // A load balancer led to a node that does not forward.
                 Ok(answer) if answered_by(answer.metadata()) != Some(node) => None,
                 answer => return answer,
             },
@@ -138,12 +138,12 @@ impl Addressed {
                 }
                 answer
             }
-            // What the other node says of it says more.
+            // The forwarding node's error is more informative.
             Err(error) => Err(refused.unwrap_or_else(|| error.into())),
         }
     }
 
-    /// A connection to where a node says that it is.
+    /// Connects to a node's advertised address and verifies its identity.
     async fn dial(&self, client: &Client, channel: Channel, node: NodeId) -> Result<Channel, ApiError> {
         if let Some(known) = self.dialled.lock().get(&node) {
             return Ok(known.clone());
@@ -170,7 +170,7 @@ impl Addressed {
     }
 }
 
-/// Whether another try may end differently.
+/// Whether another attempt may succeed.
 fn is_passing(status: &Status) -> bool {
     matches!(fault::of_status(status), Fault::Retry { .. })
 }
@@ -180,7 +180,7 @@ fn is_out_of_reach(status: &Status) -> bool {
 }
 
 impl Client {
-    /// What the node at the other end of a channel does with calls that are for others: asked once a connection.
+    /// Finds out whether the connected node forwards calls. Cached per connection.
     async fn behind(&self, at: NodeIndex, channel: Channel) -> Result<Behind, Status> {
         if let Some(known) = self.inner.state.lock().dials[at.0].behind {
             return Ok(known);

@@ -1,8 +1,8 @@
-//! Whether a node is still there, without more HTTP/2 pings than gRPC allows a client by default: a server or proxy in between
-//! answers those with GOAWAY (`too_many_pings`).
+//! Detects unresponsive nodes without exceeding gRPC's default ping rate, which servers and proxies punish with GOAWAY
+//! (`too_many_pings`).
 //!
-//! A machine or a line that is gone the system notices by itself (TCP). A node that stands still keeps its connections: one that
-//! has said nothing for a while, though something is expected of it, is asked a question on the same connection.
+//! TCP keep-alive detects a lost machine or network path. A stalled node keeps its connections open, so one that is
+//! quiet while a response is expected gets a probe request on the same connection.
 
 use std::time::Duration;
 
@@ -15,15 +15,15 @@ use tonic::transport::Endpoint;
 
 use super::{Channel, cluster};
 
-/// Between HTTP/2 pings, which go only where nothing else comes and a call is open. Servers take one in five minutes.
+/// Interval of HTTP/2 pings, sent only on a quiet connection with an open call. Servers allow one per five minutes.
 const PING_EVERY: Duration = Duration::from_secs(330);
 const PONG_WITHIN: Duration = Duration::from_secs(20);
-/// A node that has said nothing for so long is asked whether it is there,
+/// A node that has sent nothing for this long is probed.
 const QUIET: Duration = Duration::from_secs(5);
-/// and must answer within this.
+/// How long a node may take to respond to a probe.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// Sets an endpoint's pings.
+/// Configures an endpoint's HTTP/2 pings.
 pub(super) fn keep_alive(endpoint: Endpoint) -> Endpoint {
     endpoint
         .http2_keep_alive_interval(PING_EVERY)
@@ -31,16 +31,16 @@ pub(super) fn keep_alive(endpoint: Endpoint) -> Endpoint {
         .keep_alive_while_idle(false)
 }
 
-/// Looks whether the node at the other end of a connection is there, while something is expected of it.
+/// Checks that a connection's node is responsive while a response is expected.
 pub(crate) struct Watch {
     ask: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>,
     heard: Instant,
-    /// Whether it was answered in time.
+    /// The probe in flight, which resolves to whether it was answered in time.
     question: Option<BoxFuture<'static, bool>>,
 }
 
 impl Watch {
-    /// From now on.
+    /// Starts monitoring the node behind `channel`.
     pub(crate) fn new(channel: Channel) -> Self {
         Self::asking(move || answer(channel.clone()).boxed())
     }
@@ -49,12 +49,12 @@ impl Watch {
         Self { ask: Box::new(ask), heard: Instant::now(), question: None }
     }
 
-    /// It said something.
+    /// Records that the node sent something.
     pub(crate) fn hears(&mut self) {
         (self.heard, self.question) = (Instant::now(), None);
     }
 
-    /// Resolves when the node answers nothing any more. Dropping the future loses nothing.
+    /// Resolves when a probe times out. Cancel-safe.
     pub(crate) async fn until_silent(&mut self) -> Status {
         loop {
             if self.question.is_none() {
@@ -74,7 +74,7 @@ impl Watch {
     }
 }
 
-/// Whatever it says: it is there.
+/// Sends a cheap request. Any response, even an error, shows that the node is alive.
 async fn answer(channel: Channel) {
     let _ = cluster(channel).get_topology(v1::GetTopologyRequest {}).await;
 }
@@ -100,7 +100,7 @@ mod tests {
     const ACK: u8 = 1;
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// Gives a connection once.
+    /// A connector that yields a single connection.
     struct Once(Option<DuplexStream>);
 
     impl Service<http::Uri> for Once {
@@ -118,7 +118,7 @@ mod tests {
         }
     }
 
-    /// Answers pings and nothing else, and notes when they come.
+    /// Acts as a server that answers only pings, and records their times.
     async fn note_pings(mut stream: DuplexStream, pings: Arc<Mutex<Vec<Instant>>>) {
         stream.write_all(&SETTINGS).await.unwrap();
         stream.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
@@ -135,8 +135,8 @@ mod tests {
         }
     }
 
-    /// gRPC's servers take a ping in five minutes where a call is open, and one in two hours where none is; they end the connection after
-    /// the third that is more.
+    /// gRPC servers allow one ping per five minutes with an open call and one per two hours without. They close the
+    /// connection after three excess pings.
     #[tokio::test(start_paused = true)]
     async fn pings_are_no_more_than_servers_allow() {
         let (near, far) = tokio::io::duplex(64 * 1024);
@@ -168,7 +168,7 @@ mod tests {
             }
         });
         let begun = Instant::now();
-        // Who looks again and again asks no more for it.
+        // Cancelling and polling again causes no extra probes.
         while tokio::time::timeout(Duration::from_secs(1), watch.until_silent()).await.is_err() {
             assert!(begun.elapsed() < 10 * QUIET);
         }
@@ -176,7 +176,7 @@ mod tests {
         let within = begun.elapsed();
         assert!((4 * QUIET + ANSWER_WITHIN..5 * QUIET + ANSWER_WITHIN).contains(&within), "{within:?}");
 
-        let mut watch = Watch::asking(|| panic!("it spoke by itself"));
+        let mut watch = Watch::asking(|| panic!("an active node must not be probed"));
         for _ in 0..10 {
             let quiet = tokio::time::timeout(QUIET - Duration::from_secs(1), watch.until_silent()).await;
             assert!(quiet.is_err());

@@ -1,4 +1,4 @@
-//! A connection on which each call shows who makes it, and that says why nothing comes of it.
+//! A gRPC channel that attaches credentials to each call and explains connection failures.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tonic::{Code, Status, transport};
 use super::dial::{Dialed, Obstacle, SPEAKS_TLS};
 use super::founding::Founding;
 
-/// A transport's channel, and what is shown on it.
+/// A transport channel and the credentials sent on it.
 #[derive(Clone)]
 pub(crate) struct Channel {
     dialed: Dialed,
@@ -24,13 +24,13 @@ impl Channel {
         Self { dialed, authorization, founding }
     }
 
-    /// What is shown on it.
+    /// Returns the `Authorization` header sent on this channel.
     pub fn shows(&self) -> Option<http::HeaderValue> {
         self.authorization.clone()
     }
 }
 
-/// An answer under way.
+/// The pending response of a call on a [`Channel`].
 pub(crate) struct Answer {
     answer: <transport::Channel as Service<http::Request<Body>>>::Future,
     obstacle: Obstacle,
@@ -50,10 +50,10 @@ impl Future for Answer {
     }
 }
 
-/// The reason in place of "transport error", where there is one.
+/// Replaces a generic "transport error" with its cause, if known.
 fn explained(error: transport::Error, obstacle: &Obstacle) -> StdError {
     let status = Status::from_error(error.into());
-    // What tonic makes of HTTP/2's INADEQUATE_SECURITY.
+    // tonic maps HTTP/2's INADEQUATE_SECURITY to this code.
     if status.code() == Code::PermissionDenied {
         obstacle.note(SPEAKS_TLS);
     }

@@ -1,7 +1,7 @@
-//! Connections to nodes: over TCP, and over TLS where the address says https://.
+//! Opens connections to nodes over TCP, with TLS for `https://` addresses.
 //!
-//! The layers above know only that a connection broke. Where that has a reason that somebody must see to, as a certificate of another CA
-//! or plain text on a TLS port, it is noted here, and becomes the error of the calls that were to go that way.
+//! Higher layers see only that a connection broke. Causes that need an operator, such as an untrusted certificate or
+//! plaintext on a TLS port, are recorded here and become the error of the affected calls.
 
 use std::io;
 use std::pin::Pin;
@@ -25,18 +25,18 @@ use super::inside::Inside;
 use crate::fault::Barred;
 use crate::tls::{CertificateError, TlsOptions};
 
-/// The system notices that another machine is gone: an idle connection is probed,
+/// Idle time before TCP keep-alive starts probing for a lost machine.
 const PROBE_AFTER: Duration = Duration::from_secs(5);
 const PROBE_EVERY: Duration = Duration::from_secs(2);
-/// and what was sent must be acknowledged within so long.
+/// Sent data must be acknowledged within this time.
 const GONE_AFTER: Duration = Duration::from_secs(10);
 
-/// How a client speaks TLS. Whom the system trusts is read when it is first needed.
+/// The client's TLS configuration. The system's root CAs are loaded on first use.
 #[derive(Clone, Default)]
 pub(super) struct Tls(Arc<Mutex<Option<ClientTls>>>);
 
 impl Tls {
-    /// Reads the files.
+    /// Loads the certificate files named in `options`.
     pub fn new(options: &TlsOptions) -> Result<Self, CertificateError> {
         let tls = ClientTls::read(options.files.clone())?;
         Ok(Self(Arc::new(Mutex::new(Some(tls)))))
@@ -51,12 +51,12 @@ impl Tls {
     }
 }
 
-/// Why nothing comes of connections to a node, where that is known.
+/// The known cause, if any, of failing connections to a node.
 #[derive(Clone, Default)]
 pub(super) struct Obstacle(Arc<Mutex<Option<Barred>>>);
 
 impl Obstacle {
-    /// It stands until a connection comes about, or nobody is there any more.
+    /// Records a cause, which remains until a connection succeeds or the TCP connect fails.
     pub fn note(&self, what: impl Into<String>) {
         *self.0.lock() = Some(Barred { what: what.into(), is_own: false });
     }
@@ -69,13 +69,13 @@ impl Obstacle {
         *self.0.lock() = None;
     }
 
-    /// What is known.
+    /// Returns the recorded cause.
     pub fn found(&self) -> Option<Barred> {
         self.0.lock().clone()
     }
 }
 
-/// A connection that is made when it is first used, and again whenever it broke.
+/// A connection that is opened on first use and reopened after it breaks.
 #[derive(Clone)]
 pub(super) struct Dialed {
     pub transport: transport::Channel,
@@ -83,7 +83,6 @@ pub(super) struct Dialed {
 }
 
 impl Dialed {
-    /// Goes to an endpoint.
     pub fn new(endpoint: &Endpoint, (tls, inside): (&Tls, Option<&Inside>), obstacle: &Obstacle) -> Self {
         let obstacle = obstacle.clone();
         if let Some(inside) = inside {
@@ -137,7 +136,7 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// What to do about an error, for somebody who calls.
+/// Describes a TLS error, with advice for the user where possible.
 fn told(error: &TlsError) -> String {
     match error {
         TlsError::UnknownAuthority { known, .. } if known.contains("this system") => {
@@ -150,17 +149,17 @@ fn told(error: &TlsError) -> String {
     }
 }
 
-/// A connection of which the first words are heard, and the last.
+/// A stream that inspects its first bytes and its errors to diagnose misconfiguration.
 struct Heard {
     stream: MaybeTlsStream<TcpStream>,
     obstacle: Obstacle,
     anything: bool,
 }
 
-/// What a server means that does not begin with HTTP/2.
+/// Explains a server's first bytes if they are not HTTP/2.
 fn meant(first: &[u8]) -> Option<&'static str> {
     match first {
-        // An alert of TLS.
+        // A TLS alert record.
         [21, 3, ..] => Some(SPEAKS_TLS),
         [b'H', b'T', b'T', b'P', ..] => Some(
             "the server responded with HTTP/1 instead of gRPC; connect to the node's client listener \
@@ -170,7 +169,7 @@ fn meant(first: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Of a port that was dialled in plain text.
+/// The error for connecting to a TLS port in plaintext.
 pub(super) const SPEAKS_TLS: &str =
     "this port requires TLS, but the client connected in plaintext; use https://";
 

@@ -1,5 +1,5 @@
-//! Keeps a client with the founding of its cluster that answered first. Two foundings share a UUID only after a split brain, and events
-//! that one acknowledges are missing in the other.
+//! Pins a client to the cluster bootstrap that responded first. Two bootstraps share a UUID only after a split brain,
+//! and events that one acknowledges are missing in the other.
 
 use std::sync::Arc;
 
@@ -8,19 +8,20 @@ use parking_lot::Mutex;
 use tonic::Status;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 
-/// The founding that a client uses, shared by all its connections.
+/// The ID of the cluster bootstrap that a client uses, shared by all its connections.
 #[derive(Clone, Default)]
 pub(crate) struct Founding(Arc<Mutex<Option<HeaderValue>>>);
 
 impl Founding {
-    /// Names the founding in a request, so that a node of another one refuses it.
+    /// Adds the pinned ID to a request, so that a node of another bootstrap rejects it.
     pub(super) fn attach(&self, request: &mut HeaderMap) {
         if let Some(founding) = &*self.0.lock() {
             request.insert(FOUNDING_KEY, founding.clone());
         }
     }
 
-    /// Adopts the founding of a response, or rejects it: its request was sent before any founding was known.
+    /// Pins the bootstrap ID of a response, or rejects a conflicting one, whose request was sent before any ID was
+    /// pinned.
     pub(super) fn accept(&self, response: &HeaderMap) -> Result<(), Status> {
         let Some(theirs) = response.get(FOUNDING_KEY) else { return Ok(()) };
         let mut known = self.0.lock();

@@ -1,4 +1,4 @@
-//! Connections that lead into this process in place of the network, for the fake bus.
+//! In-process connections that replace the network for the fake bus.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
@@ -10,7 +10,7 @@ use tokio::io::DuplexStream;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
-/// Makes them, wherever they were to go.
+/// Creates an in-memory stream for each connection, ignoring the URI.
 #[derive(Clone)]
 #[cfg_attr(not(feature = "fake"), allow(dead_code))]
 pub(crate) struct Inside(pub Arc<dyn Fn() -> DuplexStream + Send + Sync>);
@@ -31,9 +31,9 @@ impl Service<Uri> for Inside {
 
 #[cfg(feature = "fake")]
 impl super::Client {
-    /// A client of what answers there.
+    /// Creates a client that connects through `connector`.
     pub(crate) fn inside(inside: Inside, options: crate::ClientOptions) -> Self {
-        // It is the only node, whatever it says.
+        // The fake is the only node, so skip discovery.
         let options = crate::ClientOptions { discover: false, ..options };
         let client = Self::connect(vec!["http://fake:1".to_owned()], options).expect("an endpoint");
         client.inner.state.lock().inside = Some(inside);

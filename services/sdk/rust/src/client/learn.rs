@@ -1,4 +1,4 @@
-//! Asks the region which nodes it has and who leads what: one question at a time, and not more often than is of use.
+//! Discovers the region's nodes and shard leaders, with one rate-limited refresh at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,25 +15,24 @@ use super::nodes::NodeIndex;
 use super::{Client, Inner, cluster};
 use crate::fault;
 
-/// Between two questions.
 const GAP: Duration = Duration::from_millis(100);
-/// A node that has not answered for so long is not waited for alone.
+/// If a node has not responded after this long, the next one is queried as well.
 const HEDGE: Duration = Duration::from_millis(250);
-/// What a question may take in all.
+/// Total time allowed for one refresh.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an address that was learned is tried.
+/// Timeout for probing a discovered address.
 const TRY_WITHIN: Duration = Duration::from_secs(2);
 
-/// How far the client is with its questions.
+/// The state of topology refreshes.
 #[derive(Default)]
 pub(super) struct Learning {
     running: bool,
     asked: Option<Instant>,
-    /// Counts questions: each begins at another node, as one that is cut off from the others knows nothing new.
+    /// Counts refreshes. Each starts at a different node, because one that is cut off has stale information.
     rounds: usize,
 }
 
-/// Ends a question, also one whose runtime ends before it.
+/// Marks a refresh as finished when dropped, even if the runtime shuts down first.
 struct Running(Arc<Inner>);
 
 impl Drop for Running {
@@ -43,7 +42,8 @@ impl Drop for Running {
     }
 }
 
-/// Ends the try of an address, also one whose runtime ends before it: it failed unless it worked.
+/// Ends an address probe when dropped, even if the runtime shuts down first. The probe counts as failed unless it has
+/// succeeded.
 struct Tried(Arc<Inner>, NodeIndex);
 
 impl Drop for Tried {
@@ -61,7 +61,7 @@ impl Drop for Tried {
 type Told = Result<(v1::GetTopologyResponse, Option<v1::ListShardsResponse>), Status>;
 
 impl Client {
-    /// Asks once, in the background: what there is to know before anything went wrong. True: now.
+    /// Starts the initial discovery in the background. Returns true if this call started it.
     pub(crate) fn discover(&self) -> bool {
         let is_first = self.inner.options.discover && self.inner.learning.lock().rounds == 0;
         if is_first {
@@ -70,7 +70,7 @@ impl Client {
         is_first
     }
 
-    /// Asks again, in the background, unless a question is under way.
+    /// Refreshes the topology in the background, unless a refresh is running.
     pub(crate) fn refresh(&self) {
         if !self.inner.options.discover {
             return;
@@ -98,20 +98,20 @@ impl Client {
         });
     }
 
-    /// Changes whenever a question has ended.
+    /// Returns a receiver that is notified whenever a refresh or probe ends.
     pub(crate) fn learned(&self) -> watch::Receiver<u64> {
         self.inner.learned.subscribe()
     }
 
-    /// Waits a moment for the first answer, and until it is known whether the leaders' addresses lead to them, so that what is
-    /// sent to a stream goes to the right nodes from the start.
+    /// Briefly waits for the first discovery and for the probes of the leaders' addresses, so that a stream's first
+    /// batches go to the right nodes.
     pub(crate) async fn first_learned(&self, stream: StreamId, partitions: u32) {
         let mut learned = self.learned();
         self.discover();
         if !self.inner.options.discover {
             return;
         }
-        // Whether it came or not: nothing depends on it but a hop.
+        // Continue after a timeout too, which only costs an extra hop.
         if *learned.borrow_and_update() == 0 {
             let _ = tokio::time::timeout(HEDGE, learned.changed()).await;
         }
@@ -121,13 +121,13 @@ impl Client {
         let _ = tokio::time::timeout(HEDGE, tried).await;
     }
 
-    /// Finds out, in the background, whether an address that was learned leads to its node from here: behind a port mapping or a
-    /// balancer it need not, and nobody's events are to wait for that.
+    /// Checks in the background that a discovered address leads to its node. Behind a port mapping or load balancer it
+    /// may not, and events must not wait for that.
     pub(super) fn try_address(&self, node: NodeIndex) {
         let (client, tried) = (self.clone(), Tried(Arc::clone(&self.inner), node));
         tokio::spawn(async move {
             let there = async {
-                // A connection of its own: most who read a region need none to each of its nodes.
+                // Use a temporary connection, since most consumers need none to every node.
                 let channel = client.dedicated(node);
                 Ok::<_, Status>(cluster(channel).get_topology(v1::GetTopologyRequest {}).await?.into_inner())
             };
@@ -171,7 +171,7 @@ impl Client {
                     let options = &self.inner.options;
                     self.inner.state.lock().learn(node, topology, shards.as_ref(), options);
                     asked.retain(|(other, at)| *other != node && at.elapsed() >= HEDGE);
-                    // They were asked first, and say nothing.
+                    // These nodes were queried earlier and have not responded.
                     asked.into_iter().for_each(|(silent, _)| self.failed(silent));
                     return;
                 }
@@ -193,7 +193,7 @@ impl Client {
         let told = topology.and_then(|topology| {
             let shards = match shards {
                 Ok(shards) => Some(shards.into_inner()),
-                // An older node; its region has no other.
+                // An older node, which is the only one in its region.
                 Err(status) if status.code() == Code::Unimplemented => None,
                 Err(status) => return Err(status),
             };

@@ -1,4 +1,4 @@
-//! Connections to the nodes of one region, and calls that are tried again.
+//! Manages the connections to the nodes of one region, and retries calls.
 
 mod addressed;
 mod alive;
@@ -59,17 +59,16 @@ use crate::{
     PublishError, Publisher, PublisherOptions, SdkError, TlsOptions,
 };
 
-/// What may be in flight to us on one connection; the defaults of HTTP/2 (64 KiB) would cap a WAN at a trickle.
+/// The HTTP/2 receive window of a connection. The default of 64 KiB would throttle a WAN link.
 const WINDOW: u32 = 8 * 1024 * 1024;
-/// What HTTP/2 allows.
+/// The largest window that HTTP/2 allows.
 const MOST_WINDOW: u32 = (1 << 31) - 1;
-/// A batch and the message around it.
+/// Fits the largest batch plus the enclosing message.
 pub(crate) const MESSAGE_BYTES: usize = BATCH_BYTES + 1024 * 1024;
-/// What the last try of a call gets.
+/// The minimum time allowed for a call's last attempt.
 const LAST_TRY: Duration = Duration::from_millis(250);
-/// Nodes that have not answered for so long are silent.
+/// The client reports "no response" after this long without one.
 const SILENT_FOR: Duration = Duration::from_millis(500);
-/// How addresses begin.
 const PLAIN: &str = "http://";
 const TLS: &str = "https://";
 
@@ -83,60 +82,62 @@ pub struct Client {
 }
 
 struct Inner {
-    /// For messages.
+    /// The configured endpoints, comma-separated, for messages.
     names: String,
     state: Mutex<State>,
     learning: Mutex<Learning>,
     learned: watch::Sender<u64>,
     options: ClientOptions,
-    /// What each call shows.
+    /// The credentials sent with each call.
     shown: Mutex<Shown>,
     founding: Founding,
-    /// Whether the caller's own tenant is meant, and which that is.
+    /// Whether to use the principal's own tenant, which is cached in `own_tenant`.
     means_own_tenant: AtomicBool,
     own_tenant: OnceCell<TenantName>,
 }
 
-/// What the client knows of the region, and how it reaches it.
+/// The client's view of the region and its connections.
 struct State {
     nodes: Nodes,
-    /// As many as there are nodes.
+    /// One entry per node, indexed by `NodeIndex`.
     dials: Vec<Dial>,
     routes: Routes,
     tls: Tls,
-    /// What is dialled in place of the network.
+    /// If set, replaces the network with an in-process connector.
     inside: Option<Inside>,
-    /// How addresses are dialled that were learned: as those that were given, so that a key which is meant for TLS never goes without.
+    /// The scheme for discovered addresses. It follows the configured endpoints, so that a key meant for TLS is never
+    /// sent in plaintext.
     scheme: &'static str,
-    /// Whether any node ever answered.
+    /// Whether any node has ever responded.
     has_worked: bool,
-    /// Since when no node has answered that was asked.
+    /// Since when no contacted node has responded.
     silent_since: Option<Instant>,
-    /// Since nothing works.
+    /// The errors since the last successful call.
     troubles: Troubles,
 }
 
 struct Dial {
     endpoint: Endpoint,
     obstacle: Obstacle,
-    /// For single calls. Long streams get connections of their own, so that none waits behind another's window.
+    /// The shared channel for unary calls. Long streams get their own connections, so that none waits behind another's
+    /// window.
     channel: Option<Dialed>,
-    /// Once it was asked. Another node may be there after the connection broke.
+    /// Whether the node forwards calls, once known. Cleared on failure, since a reconnect may reach another node.
     behind: Option<Behind>,
 }
 
 /// The nodes that a stream's partitions are sent to.
 pub(crate) struct Targets {
-    /// By partition.
+    /// The target of each partition, by partition number.
     pub(crate) nodes: Vec<NodeIndex>,
-    /// When a leader that is passed over just now is worth another try.
+    /// The earliest time at which a currently avoided leader can be tried again.
     pub(crate) until: Option<Instant>,
 }
 
-/// What a call came to.
+/// The response of a successful call.
 pub(crate) struct Answer<T> {
     pub(crate) value: T,
-    /// An earlier try broke off: its effect may be there already.
+    /// Whether an earlier attempt failed and may already have taken effect.
     pub(crate) retried: bool,
 }
 
@@ -246,7 +247,7 @@ impl Client {
         let own = self.inner.own_tenant.get_or_try_init(|| async {
             match self.admin().who_am_i().await {
                 Ok(who) => TenantName::new(who.tenant.as_str()).map_err(|_| several_tenants(&who)),
-                // A node of before there were others.
+                // This node predates tenants.
                 Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Ok(TenantName::default()),
                 Err(error) => Err(error),
             }
@@ -287,12 +288,12 @@ impl Client {
         Some(found.trim_end_matches('/').to_owned())
     }
 
-    /// A connection that shows who calls.
+    /// Wraps a connection so that each call carries the credentials.
     fn authorized(&self, dialed: Dialed) -> Channel {
         Channel::new(dialed, self.inner.shown.lock().value(), self.inner.founding.clone())
     }
 
-    /// What a refusal means on a connection that showed `shown`: where there is another key by now, that one is worth a try.
+    /// Makes an authentication failure retryable if the API key has changed since `authorization` was sent.
     pub(crate) fn unless_key_changed(&self, fault: Fault, shown: Option<&http::HeaderValue>) -> Fault {
         match fault {
             Fault::Refused(error)
@@ -382,13 +383,13 @@ impl Client {
         Backoff::new(options.min_backoff, options.max_backoff, StdRng::from_rng(&mut rand::rng()))
     }
 
-    /// A connection of its own to a node.
+    /// Creates a separate connection to a node.
     pub(crate) fn dedicated(&self, node: NodeIndex) -> Channel {
         self.dedicated_for(node, 0)
     }
 
-    /// The same, with a window in which `bytes` of batches and one more fit: who gives so much credit can take it
-    /// without reading on, and is never the slow reader that holds a server's memory.
+    /// Creates a separate connection whose window fits `bytes` of batches plus one message. A consumer that grants this
+    /// much credit can receive it all without reading, and so never ties up server memory.
     pub(crate) fn dedicated_for(&self, node: NodeIndex, bytes: u64) -> Channel {
         let bytes = u32::try_from(bytes).unwrap_or(MOST_WINDOW).saturating_mul(2);
         let window = bytes.saturating_add(MESSAGE_BYTES as u32).clamp(WINDOW, MOST_WINDOW);
@@ -401,7 +402,7 @@ impl Client {
         self.authorized(dialed)
     }
 
-    /// A connection to an address that a node says.
+    /// Creates a connection to an address that a node advertises.
     fn way_to(&self, address: &str, within: Duration) -> Result<Channel, SdkError> {
         let options = &self.inner.options;
         let dialed = {
@@ -413,7 +414,7 @@ impl Client {
         Ok(self.authorized(dialed))
     }
 
-    /// The connection for single calls to a node.
+    /// Returns the shared connection for unary calls to a node.
     fn channel(&self, node: NodeIndex) -> Channel {
         let dialed = {
             let state = &mut *self.inner.state.lock();
@@ -424,7 +425,7 @@ impl Client {
         self.authorized(dialed)
     }
 
-    /// The node for what any node can do.
+    /// Returns the node to use for calls that any node can serve.
     pub(crate) fn current(&self) -> NodeIndex {
         let is_first = self.discover();
         let mut state = self.inner.state.lock();
@@ -434,8 +435,8 @@ impl Client {
         state.nodes.current(Instant::now())
     }
 
-    /// Where the batches of a stream's partitions go: to the leaders of their shards as last heard of, and where none is
-    /// known or within reach to the node in use, which passes them on.
+    /// Returns the node for each partition of a stream: its shard's last known leader or, if that is unknown or
+    /// unreachable, the current node, which forwards the batches.
     pub(crate) fn targets(&self, stream: StreamId, partitions: u32) -> Targets {
         let now = Instant::now();
         let mut state = self.inner.state.lock();
@@ -466,22 +467,22 @@ impl Client {
         self.inner.state.lock().nodes.are_several()
     }
 
-    /// What a node is dialled by, for messages.
+    /// Returns a node's endpoint, for messages.
     pub(crate) fn endpoint_of(&self, node: NodeIndex) -> String {
         self.inner.state.lock().nodes.endpoint(node).to_owned()
     }
 
-    /// That node could not be reached, or said nothing: for a while others are asked, if there are any.
+    /// Records that a node was unreachable or unresponsive, so that others are preferred for a while.
     pub(crate) fn failed(&self, node: NodeIndex) {
         self.inner.state.lock().failed(node);
     }
 
-    /// That node answered.
+    /// Records that a node responded.
     pub(crate) fn worked(&self, node: NodeIndex) {
         self.inner.state.lock().worked(node);
     }
 
-    /// Why no node takes this client in: waiting does not change that, but somebody can.
+    /// Returns an error if every reachable node blocks this client for a reason that retrying cannot fix.
     pub(crate) fn shut_out(&self) -> Option<SdkError> {
         let state = self.inner.state.lock();
         let ways = state.nodes.in_reach().map(|node| Some((node, state.bar(node)?)));
@@ -490,18 +491,18 @@ impl Client {
         Some(SdkError::Foreign { endpoints, code: String::new(), message: barred.to_string() })
     }
 
-    /// Whether waiting for that node is of no use: another may take this client in.
+    /// Whether this node blocks the client, so that another should be tried without delay.
     fn is_kept_out(&self, node: NodeIndex) -> bool {
         self.inner.state.lock().bar(node).is_some()
     }
 
-    /// Judges the node by how a call or a stream ended, and asks the region who is left.
+    /// Updates a node's health after a call or stream ended, and refreshes the topology if needed.
     pub(crate) fn broke_off(&self, node: NodeIndex, fault: Option<&Fault>) {
         if let Some(fault) = fault {
             self.inner.state.lock().troubles.note(node, fault);
         }
         match fault {
-            // It is there, and cannot do this one thing just now.
+            // The node is up but cannot serve this request right now.
             Some(Fault::Retry { reason: Some(reason), .. }) if *reason != Reason::NotReady => {
                 self.inner.state.lock().nodes.unhelpful(node, Instant::now());
                 if *reason == Reason::NotLeader {
@@ -512,12 +513,12 @@ impl Client {
                 self.inner.state.lock().failed(node);
                 self.refresh();
             }
-            // No other node would say otherwise.
+            // Any other node would respond the same way.
             Some(Fault::Refused(_) | Fault::Foreign { .. }) => {}
         }
     }
 
-    /// Calls until it is answered or the options' time is over.
+    /// Retries a call until it succeeds, fails permanently or exceeds `retry_for`.
     pub(crate) async fn call<T, F>(
         &self,
         attempt_timeout: Duration,
@@ -529,7 +530,7 @@ impl Client {
         self.call_at(attempt_timeout, |(_, channel)| call(channel)).await
     }
 
-    /// The same, where it matters which node is at the other end.
+    /// Like [`Client::call`], but also passes the chosen node to `call`.
     pub(crate) async fn call_at<T, F>(
         &self,
         attempt_timeout: Duration,
@@ -546,7 +547,7 @@ impl Client {
         loop {
             let node = self.current();
             let channel = self.channel(node);
-            // The last try begins when time is over, and gets a moment all the same.
+            // The last attempt starts at the deadline and still gets a short timeout.
             let until = (Instant::now() + attempt_timeout).min(give_up.max(Instant::now() + LAST_TRY));
             let shown = channel.shows();
             let mut watch = Watch::new(channel.clone());
@@ -567,7 +568,7 @@ impl Client {
                     troubles.note(node, &fault);
                     fault
                 }
-                // The last try is cut short by the caller's patience: what an earlier one came to says more.
+                // The deadline may have cut this attempt short, so prefer an earlier attempt's error.
                 Err(_) => Fault::broken(troubles.text().unwrap_or("request timed out")),
             };
             let Fault::Retry { after, ref text, .. } = fault else {
@@ -589,11 +590,11 @@ impl Client {
         }
     }
 
-    /// One try at a fresh idempotent producer.
+    /// Makes one attempt to create an idempotent producer.
     pub(crate) async fn init_producer_once(&self) -> Result<v1::InitProducerResponse, (NodeIndex, Fault)> {
         let node = self.current();
         let channel = self.channel(node);
-        // It was asked for by the stream's name before, where it is the caller's own.
+        // If the principal's own tenant is used, resolving the stream name has already cached it.
         let tenant = self.inner.own_tenant.get().unwrap_or(&self.inner.options.tenant);
         let request = v1::InitProducerRequest { tenant: tenant.to_string() };
         let mut events = events(channel);
@@ -608,7 +609,8 @@ impl Client {
     }
 }
 
-/// The node leaves the tenant out where there are several, and would refuse a request that names none.
+/// Builds the error for a principal with several tenants, for which the node names none and would reject requests
+/// without one.
 fn several_tenants(who: &v1::WhoAmIResponse) -> SdkError {
     let tenants = who.grants.iter().filter_map(|grant| Some(grant.resource.split_once('/')?.0));
     let tenants: BTreeSet<&str> = tenants.collect();
@@ -630,12 +632,12 @@ impl Dial {
 }
 
 impl State {
-    /// How connections are made.
+    /// Returns the settings for opening connections.
     fn ways(&self) -> (&Tls, Option<&Inside>) {
         (&self.tls, self.inside.as_ref())
     }
 
-    /// Speaks TLS from now on, other than to nodes that were named by `http://`.
+    /// Switches to TLS, except for endpoints configured with `http://`.
     fn secure(&mut self, tls: Tls, options: &ClientOptions) {
         let given: Vec<NodeIndex> = self.nodes.given().collect();
         let is_plain = |node: &NodeIndex| self.nodes.endpoint(*node).starts_with(PLAIN);
@@ -650,13 +652,13 @@ impl State {
         self.tls = tls;
     }
 
-    /// What keeps this client out at a node until somebody sees to it. Once any has answered, what is wrong with the nodes themselves
-    /// may pass, as while their certificates are replaced; what is wrong with the client's own does not.
+    /// Returns a connection error that needs an operator. Once any node has responded, only errors with the client's
+    /// own certificate count, since node errors may be transient, as during certificate rotation.
     fn bar(&self, node: NodeIndex) -> Option<Barred> {
         self.dials[node.0].obstacle.found().filter(|barred| barred.is_own || !self.has_worked)
     }
 
-    /// What keeps this client out at any of the nodes.
+    /// Describes the connection error of any reachable node.
     fn obstacle(&self) -> Option<String> {
         let found = |node: NodeIndex| self.dials[node.0].obstacle.found();
         self.nodes.in_reach().find_map(found).map(|barred| barred.to_string())
@@ -674,7 +676,7 @@ impl State {
         self.dials[node.0].behind = None;
     }
 
-    /// Takes what a node says of its region.
+    /// Applies the topology and shard leaders that `responder` reported.
     fn learn(
         &mut self,
         asked: NodeIndex,
@@ -685,7 +687,7 @@ impl State {
         for row in &mut topology.nodes {
             row.endpoint = with_scheme(self.scheme, &row.endpoint);
         }
-        // What cannot be dialled is as good as not there.
+        // Ignore nodes with an invalid address.
         topology.nodes.retain(|row| endpoint(&row.endpoint, options).is_ok());
         self.worked(asked);
         for node in self.nodes.learn(asked, &topology) {
@@ -717,13 +719,13 @@ fn endpoint(text: &str, options: &ClientOptions) -> Result<Endpoint, SdkError> {
     Ok(keep_alive(endpoint))
 }
 
-/// The address with this scheme, whatever it had.
+/// Returns `address` with its scheme replaced by `scheme`.
 fn with_scheme(scheme: &str, address: &str) -> String {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
     format!("{scheme}{rest}")
 }
 
-/// What is sent there does not leave the machine.
+/// Whether traffic to `host` stays on this machine.
 fn is_this_machine(host: &str) -> bool {
     let host = host.trim_matches(['[', ']']);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
@@ -733,7 +735,7 @@ pub(crate) fn events(channel: Channel) -> EventServiceClient<Channel> {
     events_over(channel)
 }
 
-/// The same over what stands before a channel.
+/// Like [`events`], for a service that wraps a channel.
 pub(crate) fn events_over<S>(service: S) -> EventServiceClient<S>
 where
     S: GrpcService<Body, ResponseBody = Body, Error: Into<StdError>>,

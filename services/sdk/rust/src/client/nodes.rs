@@ -1,8 +1,8 @@
-//! The nodes of a region that a client knows, and which of them to ask. Pure: time is an input.
+//! Tracks the nodes that a client knows and picks the one to call. Time is passed in.
 //!
-//! A node keeps its index for ever, so that whoever talks to it can name it. Endpoints that the caller gave are dialled
-//! as they were given, even where the node behind one calls itself otherwise: a proxy may stand between. So an address that
-//! was learned need not lead there from here: it is used once it was tried, and after each failure tried anew.
+//! A node's index never changes. Configured (seed) endpoints are dialled as given, even if the node advertises another
+//! address, because a proxy may be in between. For the same reason a discovered address is used only after a successful
+//! probe, and is probed again after each failure.
 
 use std::time::Duration;
 
@@ -12,29 +12,29 @@ use tokio::time::Instant;
 
 use crate::backoff::step;
 
-/// How long a node that failed is avoided while another can be asked: first, and after many times in a row.
+/// The minimum and maximum time for which a failed node is avoided while others are available.
 const AVOID: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
-/// The same for an address that was learned, and that nobody may ever be meant to reach from here.
+/// The maximum backoff for a discovered address, which may never be reachable from here.
 const AVOID_LEARNED: Duration = Duration::from_secs(30);
 
-/// A node, as this client counts them.
+/// A node's stable index in the client's node table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct NodeIndex(pub(crate) usize);
 
-/// What is known of a node.
+/// The endpoint and health of one node.
 #[derive(Debug)]
 struct Known {
     endpoint: String,
-    /// As the node behind the endpoint says.
+    /// The ID that the node behind the endpoint reports.
     id: Option<NodeId>,
-    /// By the caller; what was learned can be gone again.
+    /// Whether the caller configured this endpoint. Only discovered nodes can be removed.
     given: bool,
     gone: bool,
-    /// It was given, or has led to its node since it last failed.
+    /// Whether the endpoint is a seed, or has led to its node since its last failure.
     reached: bool,
-    /// That is being tried.
+    /// Whether a probe of the endpoint is running.
     trying: bool,
-    /// Its region says that it is not alive.
+    /// Whether the region reports the node as dead.
     dead: bool,
     avoid_until: Option<Instant>,
     failures: u32,
@@ -57,61 +57,60 @@ impl Known {
     }
 }
 
-/// All nodes that are known.
+/// All known nodes, and the one in use.
 #[derive(Debug)]
 pub(crate) struct Nodes {
     all: Vec<Known>,
     current: NodeIndex,
-    /// That of the nodes that were given, as they say.
+    /// The cluster UUID that the seed nodes report.
     cluster: String,
 }
 
 impl Nodes {
-    /// The nodes that the caller names, at least one.
+    /// Creates a table from the configured endpoints, of which there must be at least one.
     pub(crate) fn new(given: impl IntoIterator<Item = String>) -> Self {
         let all = given.into_iter().map(|endpoint| Known::new(endpoint, None)).collect();
         Self { all, current: NodeIndex(0), cluster: String::new() }
     }
 
-    /// Those that the caller named.
+    /// Returns the nodes that the caller configured.
     pub(crate) fn given(&self) -> impl Iterator<Item = NodeIndex> {
         (0..self.all.len()).map(NodeIndex).filter(|node| self.all[node.0].given)
     }
 
-    /// Those that can be asked from here, as far as is known.
+    /// Returns the nodes that are believed to be reachable from here.
     pub(crate) fn in_reach(&self) -> impl Iterator<Item = NodeIndex> {
         (0..self.all.len()).map(NodeIndex).filter(|node| self.all[node.0].reached && !self.all[node.0].gone)
     }
 
-    /// Whether there is more than one to ask.
+    /// Whether more than one node is known and not removed.
     pub(crate) fn are_several(&self) -> bool {
         self.all.iter().filter(|node| !node.gone).count() > 1
     }
 
-    /// What to dial.
     pub(crate) fn endpoint(&self, node: NodeIndex) -> &str {
         &self.all[node.0].endpoint
     }
 
-    /// Where the node with that id is.
+    /// Finds the node with this ID, preferring a seed entry.
     pub(crate) fn of(&self, id: NodeId) -> Option<NodeIndex> {
         let is = |node: &Known| node.id == Some(id) && !node.gone;
         let given = self.all.iter().position(|node| is(node) && node.given);
         given.or_else(|| self.all.iter().position(is)).map(NodeIndex)
     }
 
-    /// Whether it is worth asking.
+    /// Whether a node is verified, present and not in backoff.
     pub(crate) fn is_usable(&self, node: NodeIndex, now: Instant) -> bool {
         let node = &self.all[node.0];
         node.reached && !node.gone && node.avoid_until.is_none_or(|until| now >= until)
     }
 
-    /// Until when it is avoided.
+    /// Returns the end of a node's backoff.
     pub(crate) fn avoided_until(&self, node: NodeIndex) -> Option<Instant> {
         self.all[node.0].avoid_until
     }
 
-    /// Whether its address is to be tried now. Whoever asks does that, and says what came of it.
+    /// Marks a probe as running and returns true if one is due. The caller must then run it and report the result.
     pub(crate) fn begin_try(&mut self, node: NodeIndex, now: Instant) -> bool {
         let node = &mut self.all[node.0];
         let is_due = !node.reached && !node.trying && node.avoid_until.is_none_or(|until| now >= until);
@@ -119,23 +118,24 @@ impl Nodes {
         is_due
     }
 
-    /// Whether its address is being tried.
+    /// Whether this node's address is being probed.
     pub(crate) fn is_tried(&self, node: NodeIndex) -> bool {
         self.all[node.0].trying
     }
 
-    /// Whether any address is.
+    /// Whether any address is being probed.
     pub(crate) fn is_trying(&self) -> bool {
         self.all.iter().any(|node| node.trying)
     }
 
-    /// Whether an answer is that of the node: a learned address may lead to another one, even of another cluster.
+    /// Whether a response came from the expected node. A discovered address may lead to another node or even another
+    /// cluster.
     pub(crate) fn is_its(&self, node: NodeIndex, topology: &GetTopologyResponse) -> bool {
         let node = &self.all[node.0];
         node.given || (node.id == Some(NodeId(topology.node)) && self.cluster == topology.cluster_uuid)
     }
 
-    /// Every node that is not gone, the one in use first, those that failed last.
+    /// Returns all nodes that are not removed, with the current one first and unusable ones last.
     pub(crate) fn candidates(&mut self, now: Instant) -> Vec<NodeIndex> {
         let current = self.current(now).0;
         let mut order: Vec<NodeIndex> = (0..self.all.len())
@@ -146,7 +146,7 @@ impl Nodes {
         order
     }
 
-    /// The node for what any node can do. It stays the same as long as it does not fail.
+    /// Returns the node for calls that any node can serve. It changes only after a failure.
     pub(crate) fn current(&mut self, now: Instant) -> NodeIndex {
         if !self.is_usable(self.current, now) {
             self.current = self.after(self.current, now).unwrap_or_else(|| self.least_bad());
@@ -154,20 +154,20 @@ impl Nodes {
         self.current
     }
 
-    /// The next one that is worth asking, those that are said to be dead last.
+    /// Returns the next usable node after `node`, preferring those not reported dead.
     fn after(&self, node: NodeIndex, now: Instant) -> Option<NodeIndex> {
         let ring = || (1..self.all.len()).map(|step| NodeIndex((node.0 + step) % self.all.len()));
         let alive = ring().find(|next| self.is_usable(*next, now) && !self.all[next.0].dead);
         alive.or_else(|| ring().find(|next| self.is_usable(*next, now)))
     }
 
-    /// All failed just now: the one whose turn comes first.
+    /// Returns the node whose backoff ends first, for when all have failed.
     fn least_bad(&self) -> NodeIndex {
         let left = (0..self.all.len()).filter(|index| self.all[*index].reached && !self.all[*index].gone);
         left.min_by_key(|index| self.all[*index].avoid_until).map_or(self.current, NodeIndex)
     }
 
-    /// It could not be reached, or answered nothing.
+    /// Records that a node was unreachable or unresponsive.
     pub(crate) fn failed(&mut self, node: NodeIndex, now: Instant) {
         let node = &mut self.all[node.0];
         let most = if node.given { AVOID.1 } else { AVOID_LEARNED };
@@ -176,21 +176,21 @@ impl Nodes {
         (node.reached, node.trying) = (node.given, false);
     }
 
-    /// It answered, and could not help just now: another is asked next, unless one is in use already.
+    /// Moves on from a node that responded but could not serve the request, if it is still the current one.
     pub(crate) fn unhelpful(&mut self, node: NodeIndex, now: Instant) {
         if self.current == node {
             self.current = self.after(node, now).unwrap_or(node);
         }
     }
 
-    /// It answered.
+    /// Records that a node responded.
     pub(crate) fn worked(&mut self, node: NodeIndex) {
         let node = &mut self.all[node.0];
         (node.avoid_until, node.failures) = (None, 0);
         (node.reached, node.trying) = (true, false);
     }
 
-    /// Takes what `asked` says of its region. The nodes whose endpoints are new are in the answer.
+    /// Applies the topology that `responder` reported. Returns the nodes whose endpoint is new or changed.
     pub(crate) fn learn(&mut self, asked: NodeIndex, topology: &GetTopologyResponse) -> Vec<NodeIndex> {
         self.all[asked.0].id = Some(NodeId(topology.node));
         if self.all[asked.0].given {
@@ -216,7 +216,7 @@ impl Nodes {
                 changed.push(place);
             }
         }
-        // Known nodes of every region that the caller named stay: a queue's worker must find its way back to its region.
+        // Retain the nodes of every seed's region, so that a queue worker can return to its own region.
         let is_given = |id: u32| self.all.iter().any(|node| node.given && node.id == Some(NodeId(id)));
         let named = topology.nodes.iter().filter(|row| is_given(row.id)).map(|row| &row.region);
         let regions: Vec<&String> = named.chain([&topology.region]).collect();
@@ -263,7 +263,7 @@ mod tests {
         assert_eq!((nodes.of(NodeId(1)), nodes.of(NodeId(2))), (Some(NodeIndex(0)), Some(NodeIndex(1))));
         assert_eq!(nodes.of(NodeId(9)), None);
         assert!(nodes.learn(NodeIndex(1), &topology(2, &[(1, "us", "a:1"), (2, "us", "b:1")])).is_empty());
-        // It moved to another address, and later it was removed.
+        // The node moves to another address and is later removed.
         assert_eq!(nodes.learn(NodeIndex(0), &topology(1, &[(2, "us", "b:2")])), [NodeIndex(1)]);
         assert_eq!(nodes.endpoint(NodeIndex(1)), "b:2");
         nodes.learn(NodeIndex(0), &topology(1, &[(1, "us", "a:1")]));
@@ -299,7 +299,7 @@ mod tests {
         assert_eq!(nodes.current(now), NodeIndex(0), "better one that failed than one that never worked");
         assert!(nodes.begin_try(learned, now) && nodes.is_trying());
         assert!(!nodes.begin_try(learned, now), "once at a time");
-        // Behind the mapping it may be somebody else's.
+        // Behind a port mapping, the address may belong to another node.
         assert!(nodes.is_its(learned, &GetTopologyResponse { node: 2, ..GetTopologyResponse::default() }));
         for wrong in [
             GetTopologyResponse { node: 1, ..GetTopologyResponse::default() },
@@ -317,7 +317,7 @@ mod tests {
         assert!(nodes.is_usable(learned, now) && !nodes.is_trying());
         nodes.failed(NodeIndex(0), now);
         assert_eq!(nodes.current(now), learned);
-        // It is there no more, or has moved: tried anew before it is used.
+        // After a failure or a move, the address is probed again before use.
         nodes.failed(learned, now);
         assert!(!nodes.is_usable(learned, now + AVOID_LEARNED));
         nodes.worked(learned);

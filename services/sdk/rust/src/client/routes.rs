@@ -1,6 +1,5 @@
-//! Who leads which shard of the region, as far as it was told. Pure.
-//!
-//! Law: of each shard the highest epoch heard of stands; a node that is behind takes nothing back.
+//! Caches the leader of each shard in the region. The highest reported epoch wins, so a lagging node cannot revert an
+//! entry.
 
 use std::collections::HashMap;
 
@@ -18,7 +17,7 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    /// Takes what a node says. `shards` absent: it is of a version that does not say who leads.
+    /// Applies a node's report. `shards` is `None` if its version does not report leaders.
     pub(crate) fn learn(&mut self, topology: &GetTopologyResponse, shards: Option<&ListShardsResponse>) {
         let home = home(topology);
         if self.home != home {

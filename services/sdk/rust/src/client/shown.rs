@@ -1,4 +1,4 @@
-//! What a client shows with each call: an API key, perhaps one from a file that somebody changes while the program runs.
+//! The API key that a client sends with each call, optionally reloaded from a file at run time.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,10 +8,10 @@ use tonic::codegen::http::HeaderValue;
 
 use crate::{ApiKey, ApiKeyError, read_api_key};
 
-/// How often it is looked whether the file has changed.
+/// How often the key file is read again.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// The key that is shown now.
+/// The current `Authorization` header, and the file it comes from, if any.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Shown {
     value: Option<HeaderValue>,
@@ -22,17 +22,17 @@ pub(super) struct Shown {
 struct KeyFile {
     path: PathBuf,
     looked: Instant,
-    /// The last look found no key in it, which was said.
+    /// Whether the last reload failed, so that the warning is logged only once.
     is_bad: bool,
 }
 
 impl Shown {
-    /// This key, whatever was shown before.
+    /// Uses a fixed key.
     pub fn of_key(key: &ApiKey) -> Self {
         Self { value: header(key), file: None }
     }
 
-    /// The key in a file, whichever it is.
+    /// Uses the key in a file, and follows changes to it.
     pub fn of_file(path: &Path) -> Result<Self, ApiKeyError> {
         let value = header(&read_api_key(path)?);
         Ok(Self {
@@ -41,7 +41,7 @@ impl Shown {
         })
     }
 
-    /// What to show.
+    /// Returns the `Authorization` header, reloading the file if that is due.
     pub fn value(&mut self) -> Option<HeaderValue> {
         if self.file.as_ref().is_some_and(|file| file.looked.elapsed() >= LOOK_EVERY) {
             self.look();
@@ -49,7 +49,7 @@ impl Shown {
         self.value.clone()
     }
 
-    /// Whether there is something else to show than what was refused.
+    /// Reloads the key and returns whether it differs from the rejected one.
     pub fn is_other_than(&mut self, refused: Option<&HeaderValue>) -> bool {
         self.look();
         self.value.is_some() && self.value.as_ref() != refused
@@ -60,7 +60,7 @@ impl Shown {
         file.looked = Instant::now();
         match read_api_key(&file.path) {
             Ok(key) => (self.value, file.is_bad) = (header(&key), false),
-            // It may be in the middle of being written.
+            // The file may be partly written.
             Err(error) => {
                 if !std::mem::replace(&mut file.is_bad, true) {
                     tracing::warn!(%error, "failed to reload the API key; using the previous key");

@@ -1,4 +1,4 @@
-//! Tests of how the client checks and learns endpoints.
+//! Tests how the client validates and discovers endpoints.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Where a stream ends now, for a reader that must miss nothing which was acknowledged before it asked.
+//! Queries a stream's current end, for readers that must see everything acknowledged before the call.
 
 use meridian_types::{Cursor, Lane, Offset, Origin, StreamId};
 use meridian_wire::v1;

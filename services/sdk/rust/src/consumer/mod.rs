@@ -1,4 +1,4 @@
-//! Reading: one subscription at a time, resumed from the reader's own place when it breaks off.
+//! The consumer, which has one subscription at a time and resumes from its own cursor after a failure.
 
 mod latest;
 mod resume;
@@ -27,7 +27,7 @@ use crate::stalls::{StallReporter, StalledTransactions};
 use crate::trace::Trace;
 use crate::{ConsumerOptions, SdkError, StartFrom};
 
-/// Credit messages that may wait for the connection; what does not fit is given with the next one.
+/// Maximum queued credit messages. Credit that does not fit is added to the next message.
 const CREDIT_QUEUE: usize = 16;
 
 /// An error that stops a [`Consumer`].
@@ -167,22 +167,22 @@ pub struct Mark {
 pub struct Consumer {
     client: Client,
     stream: v1::StreamRef,
-    /// The stream is read though it was deleted.
+    /// The ID of the deleted stream, when reading one.
     deleted: Option<StreamId>,
     options: ConsumerOptions,
     resume: Resume,
-    /// Older events are not given.
+    /// Events with an earlier timestamp are skipped.
     not_before: Option<Timestamp>,
-    /// Only the latest event of each key is given.
+    /// Whether only the latest event of each key is delivered.
     latest_by_key: bool,
     link: Option<Subscription>,
     batch: Option<OpenBatch>,
     backoff: Backoff,
-    /// Not before this is a connection tried again.
+    /// The earliest time for the next connection attempt.
     retry_at: Option<Instant>,
-    /// Since when nothing came.
+    /// Since when no response has arrived.
     failing_since: Option<Instant>,
-    /// When a node said first, and last, that what comes next is damaged there.
+    /// The first and the latest time that a node reported the next data as damaged.
     damaged: Option<(Instant, Instant)>,
     stalls: StallReporter,
 }
@@ -193,11 +193,11 @@ struct Subscription {
     requests: mpsc::Sender<v1::SubscribeRequest>,
     watch: Watch,
     opened: Instant,
-    /// What it showed.
+    /// The `Authorization` header that the subscription was opened with.
     shown: Option<HeaderValue>,
-    /// Whether anything came on it.
+    /// Whether any response has arrived.
     answered: bool,
-    /// Credit that was used up and not yet given again.
+    /// Bytes consumed and not yet refunded as credit.
     owed: u64,
 }
 
@@ -207,13 +207,13 @@ struct OpenBatch {
     first: Offset,
     records: Records,
     base: Offset,
-    /// As it came: so much it took of the link's credit.
+    /// The batch as received. Its length is the credit it used.
     stored: Bytes,
 }
 
-/// What a message says to whoever reads.
+/// The part of a response that is relevant to the caller.
 enum Told {
-    /// There is a batch to read.
+    /// A batch is ready in `Consumer::batch`.
     Batch,
     Gap(Gap),
     Mark(Mark),
@@ -221,7 +221,7 @@ enum Told {
 
 impl Consumer {
     pub(crate) fn new(client: Client, stream: &str, options: ConsumerOptions) -> Result<Self, ConsumeError> {
-        // Whose it is is asked where it is read.
+        // The tenant is resolved on the first read.
         let stream = v1::StreamRef {
             tenant: String::new(),
             stream: StreamName::new(stream).map_err(SdkError::from)?.into(),
@@ -296,7 +296,7 @@ impl Consumer {
         self.stalls.watch()
     }
 
-    /// Has the server send no more events once the stream has more partitions than this.
+    /// Makes the server stop sending events once the stream has more than `stream_partitions` partitions.
     pub(crate) fn assigned_among(mut self, stream_partitions: u32) -> Self {
         self.resume.assigned_stream_partitions = stream_partitions;
         self
@@ -362,7 +362,7 @@ impl Consumer {
         }
     }
 
-    /// Waits for the next message that says something. A batch waits in `batch`.
+    /// Waits for the next batch, gap or mark, reconnecting as needed. A batch is left in `self.batch`.
     async fn next_message(&mut self) -> Result<Told, ConsumeError> {
         if self.stream.tenant.is_empty() {
             self.stream.tenant = self.client.tenant().await?.into();
@@ -385,13 +385,13 @@ impl Consumer {
             let answer = if link.answered {
                 link.next().await
             } else {
-                // A node may be listening and yet take nobody in: its first word is not waited for for ever.
+                // A node may accept the connection and never respond, so the first response has a deadline.
                 let since = *self.failing_since.get_or_insert_with(Instant::now);
                 let attempt = self.client.options().attempt_timeout;
                 let until = (link.opened + attempt).min(since + self.options.timeout);
                 let first = tokio::time::timeout_at(until, link.answers.next()).await;
                 first.unwrap_or_else(|_| {
-                    // It may have been cut short by the caller's patience: what an earlier try came to says more.
+                    // The overall timeout may have cut this attempt short, so prefer an earlier attempt's error.
                     let text = self.client.trouble().unwrap_or_else(|| "request timed out".to_owned());
                     Some(Err(Status::deadline_exceeded(text)))
                 })
@@ -423,7 +423,7 @@ impl Consumer {
         for record in batch.records.by_ref().filter(|record| record.offset >= batch.first) {
             self.resume.advance(batch.lane, record.offset.plus(1));
             let event = record.event;
-            // Batches come whole, and the events in one are in no order of time.
+            // Batches arrive whole, and their events are not ordered by time.
             if self.not_before.is_some_and(|first| event.timestamp < first) {
                 continue;
             }
@@ -443,7 +443,7 @@ impl Consumer {
         None
     }
 
-    /// Gives credit again once a quarter of it is used up.
+    /// Records consumed bytes, and refunds them once they reach a quarter of the credit.
     fn used(&mut self, bytes: u64) {
         let Some(link) = &mut self.link else { return };
         link.owed += bytes;
@@ -460,7 +460,7 @@ impl Consumer {
             Some(Response::Started(started)) => {
                 let (cursor, stream) = (cursor(&started.cursor)?, StreamId(started.stream_id));
                 if let Some(deleted) = self.deleted.filter(|deleted| *deleted != stream) {
-                    // A node of 0.1.0 knows of no deleted streams, and gives whichever has the name.
+                    // A node of 0.1.0 does not support deleted streams, and serves the current stream of that name.
                     let what = format!(
                         "the subscription is for stream {stream}, expected the deleted stream {deleted}"
                     );
@@ -497,7 +497,7 @@ impl Consumer {
             Some(Response::Events(_)) => {
                 Err(ConsumeError::Protocol("received events, expected batches".to_owned()))
             }
-            // A newer server says something that this client needs not know.
+            // A message type from a newer server, which can be ignored.
             None => Ok(None),
         }
     }
@@ -519,7 +519,7 @@ impl Consumer {
                         stored.unwrap_or_default(),
                     )));
                 }
-                // Skipped ones are not made twice.
+                // Skip the events that were already delivered.
                 for _ in base.0..first.0 {
                     records.next();
                 }
@@ -530,7 +530,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Drops the link, and says when there may be another, or gives up.
+    /// Drops the subscription and schedules a retry, or returns the error if it is final.
     fn broke_off(&mut self, fault: Fault) -> Result<(), ConsumeError> {
         let node = self.link.take().map(|link| link.node);
         let now = Instant::now();
@@ -555,7 +555,7 @@ impl Consumer {
                 self.retry_at = Some(now + wait);
                 Ok(())
             }
-            // The second where no event came before which would have told which stream is meant.
+            // `StreamNotFound` occurs if no earlier event has identified the stream.
             Fault::Refused(error)
                 if matches!(error.reason, Reason::StreamRecreated | Reason::StreamNotFound) =>
             {
@@ -567,7 +567,7 @@ impl Consumer {
 }
 
 impl Consumer {
-    /// The stream was deleted, and the server says which other has its name now.
+    /// Converts a rejection into `OtherStream` if the server names the stream that has the name now.
     fn other_stream(&self, error: ApiError) -> ConsumeError {
         let found = error.metadata.get("stream_id").and_then(|id| id.parse().ok()).map(StreamId);
         match (self.resume.cursor(), found) {
@@ -576,7 +576,7 @@ impl Consumer {
         }
     }
 
-    /// A stream that was read and is not there any more may be created again in a moment: then that is what is said.
+    /// Briefly retries a stream that has disappeared, so that the error can report if it is recreated.
     fn unless_created_again(&self, fault: Fault, waited: Duration) -> Fault {
         match fault {
             Fault::Refused(error)
@@ -591,8 +591,8 @@ impl Consumer {
         }
     }
 
-    /// What is damaged at one node is repaired there soon, or whole at another: it is asked for again for as long as the options
-    /// allow. Opening a subscription works all the while, so that is counted apart.
+    /// Retries damaged data until the timeout, since it may be repaired or intact on another node. This has its own
+    /// timer, because opening a subscription keeps succeeding.
     fn unless_damaged_everywhere(&mut self, fault: Fault, now: Instant) -> Fault {
         let Fault::Refused(error) = &fault else { return fault };
         if error.reason != Reason::Damaged {
@@ -610,9 +610,9 @@ impl Consumer {
     }
 }
 
-/// For so long a stream that is gone is waited for.
+/// How long to wait for a deleted stream to be recreated.
 const GONE: Duration = Duration::from_secs(2);
-/// A repair takes a moment, and opening anew is no work for nothing.
+/// Gives a repair time to finish, since reopening a subscription has a cost.
 const DAMAGED_AGAIN_AFTER: Duration = Duration::from_millis(500);
 const MIN_WAIT: Duration = Duration::from_millis(1);
 
@@ -636,7 +636,7 @@ impl Subscription {
             stream_id: resume.cursor().map(|cursor| cursor.stream).or(deleted).map_or(0, |id| id.0),
             deleted: deleted.is_some(),
             latest_by_key,
-            // Batches then come as they are stored, whatever their size.
+            // With this limit, batches of any size arrive as stored.
             max_message_bytes: MESSAGE_BYTES as u64,
             only_partitions: resume.only().map(|partition| partition.0).collect(),
             assigned_stream_partitions: resume.assigned_stream_partitions,
@@ -652,7 +652,7 @@ impl Subscription {
         Self { node, answers, requests, watch, opened: Instant::now(), shown, answered: false, owed: 0 }
     }
 
-    /// The next answer, or that the node is silent for good. Dropping the future loses nothing.
+    /// Returns the next response, or an error if the node is unresponsive. Cancel-safe.
     async fn next(&mut self) -> Option<Result<v1::SubscribeResponse, Status>> {
         tokio::select! {
             biased;
@@ -668,7 +668,7 @@ impl Subscription {
 fn from(resume: &Resume, not_before: Option<Timestamp>) -> v1::subscribe_start::From {
     use v1::subscribe_start::From;
     match (resume.start(), not_before) {
-        // The server knows where to find it.
+        // Let the server seek to the time.
         (StartFrom::Start, Some(time)) => From::TimeMs(time.0),
         (StartFrom::Start, None) => From::Earliest(v1::Earliest {}),
         (StartFrom::End, _) => From::Latest(v1::Latest {}),

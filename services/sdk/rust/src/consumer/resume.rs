@@ -1,6 +1,6 @@
-//! Where a reader is, and what of each message is new to it. Pure.
+//! Tracks a consumer's position and determines which part of each message is new.
 //!
-//! Law: every offset of a lane is given once, in order, or named in a gap; anything else is an error, never skipped.
+//! Every offset of a lane is either delivered once, in order, or reported in a gap. Anything else is an error.
 
 use std::collections::BTreeSet;
 
@@ -9,23 +9,23 @@ use meridian_types::{Cursor, Lane, Offset, Partition, StreamId};
 use super::ConsumeError;
 use crate::StartFrom;
 
-/// A reader's place, over all connections.
+/// A consumer's position, preserved across connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Resume {
     from: StartFrom,
     cursor: Option<Cursor>,
-    /// Nothing is wanted of others; empty: all are wanted.
+    /// The partitions to read. Empty means all.
     only: BTreeSet<Partition>,
-    /// The stream's partition count when a group assigned `only`; 0: no group did.
+    /// The stream's partition count when a group assigned `partitions`, or 0 outside a group.
     pub(crate) assigned_stream_partitions: u32,
 }
 
-/// What a batch holds for the reader.
+/// The part of a batch that is new to the consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admit {
-    /// Nothing: it was read before.
+    /// The batch was already read, or its partition is not selected.
     Nothing,
-    /// The events from this offset on.
+    /// The events from this offset on are new.
     From(Offset),
 }
 
@@ -38,12 +38,12 @@ impl Resume {
         Self { from, cursor, only: BTreeSet::new(), assigned_stream_partitions: 0 }
     }
 
-    /// Leaves out what comes of other partitions, as older nodes give them all.
+    /// Restricts reading to these partitions. The filter is applied here too, because older nodes send all.
     pub(crate) fn want_only(&mut self, partitions: impl IntoIterator<Item = Partition>) {
         self.only = partitions.into_iter().collect();
     }
 
-    /// The partitions that are wanted; none: all.
+    /// Returns the selected partitions. Empty means all.
     pub(crate) fn only(&self) -> impl Iterator<Item = Partition> + '_ {
         self.only.iter().copied()
     }
@@ -52,17 +52,17 @@ impl Resume {
         self.only.is_empty() || self.only.contains(&lane.partition)
     }
 
-    /// The place, once it is known.
+    /// Returns the current position, once it is known.
     pub(crate) fn cursor(&self) -> Option<&Cursor> {
         self.cursor.as_ref()
     }
 
-    /// Where to ask the server to begin: as the caller said, and later where we are.
+    /// Returns where a subscription starts: the configured position at first, and later the current cursor.
     pub(crate) fn start(&self) -> StartFrom {
         self.cursor.clone().map_or_else(|| self.from.clone(), StartFrom::Cursor)
     }
 
-    /// The server says where reading begins. Only the first time is that news.
+    /// Handles the server's start position, which is adopted only if there is no cursor yet.
     pub(crate) fn on_started(&mut self, stream: StreamId, start: Cursor) -> Result<(), ConsumeError> {
         if start.stream != stream {
             return Err(ConsumeError::Protocol(format!(
@@ -71,7 +71,7 @@ impl Resume {
             )));
         }
         match &self.cursor {
-            // Deleted and created again under the same name: its offsets mean something else.
+            // The stream was recreated under the same name, so the old offsets do not apply.
             Some(cursor) if cursor.stream != stream => {
                 Err(ConsumeError::OtherStream { expected: cursor.stream, found: stream })
             }
@@ -83,7 +83,7 @@ impl Resume {
         }
     }
 
-    /// A batch of `events` from `base`, of which the server thinks that we want those from `first_wanted` on.
+    /// Decides which events of a batch to deliver. `first_wanted` is the first offset that the server considers new.
     pub(crate) fn admit(
         &mut self,
         lane: Lane,
@@ -106,14 +106,14 @@ impl Resume {
         Ok(Admit::From(next))
     }
 
-    /// An event was given to the caller.
+    /// Records that a lane was delivered up to `next`.
     pub(crate) fn advance(&mut self, lane: Lane, next: Offset) {
         if let Some(cursor) = &mut self.cursor {
             cursor.set(lane.origin, lane.partition, next);
         }
     }
 
-    /// Offsets that nobody has: what of them is news.
+    /// Advances past a gap, and returns the part of it that is new.
     pub(crate) fn on_gap(
         &mut self,
         lane: Lane,
@@ -134,7 +134,7 @@ impl Resume {
         Ok(Some((expected, next)))
     }
 
-    /// Everything before the mark was sent; so it was received, or something is missing.
+    /// Checks that everything before the mark has been received.
     pub(crate) fn on_mark(&mut self, mark: &Cursor) -> Result<(), ConsumeError> {
         for (lane, sent) in mark.lanes() {
             if !self.wants(lane) {
@@ -144,14 +144,14 @@ impl Resume {
             if sent > next {
                 return Err(ConsumeError::Hole { lane, expected: next, found: sent });
             }
-            // Lanes in which nothing was to be read belong to the place too.
+            // Add lanes without events to the cursor too.
             self.advance(lane, next);
         }
         Ok(())
     }
 
-    /// The next offset of a lane. One that the cursor does not name begins at 0, unless reading began at a time or at
-    /// the end: then the server's word on where it begins, `begins`, is all there is.
+    /// Returns a lane's next offset. A lane missing from the cursor starts at 0, or at `server_start` if reading began
+    /// at a time or at the end.
     fn next(&self, lane: Lane, begins: Offset) -> Result<Offset, ConsumeError> {
         let Some(cursor) = &self.cursor else {
             return Err(ConsumeError::Protocol("the first message has no start position".into()));
@@ -202,7 +202,7 @@ mod tests {
         let mut resume = started(StartFrom::Start);
         assert_eq!(read(&mut resume, 0, 3), [0, 1, 2]);
         assert_eq!(read(&mut resume, 0, 3), [] as [u64; 0]);
-        // The same offsets in a batch that goes further.
+        // This batch overlaps the previous one and extends it.
         assert_eq!(read(&mut resume, 2, 3), [3, 4]);
     }
 
@@ -210,9 +210,9 @@ mod tests {
     fn a_reconnect_asks_for_what_was_not_given_to_the_caller() {
         let mut resume = started(StartFrom::Start);
         resume.advance(lane(1), Offset(2));
-        let StartFrom::Cursor(cursor) = resume.start() else { panic!("it knows where it is") };
+        let StartFrom::Cursor(cursor) = resume.start() else { panic!("the position should be a cursor") };
         assert_eq!(cursor.next(lane(1).origin, Partition(0)), Offset(2));
-        // What the server says on the new connection changes nothing.
+        // The server's start position on the new connection is ignored.
         resume.on_started(STREAM, Cursor::start(STREAM)).unwrap();
         assert_eq!(read(&mut resume, 0, 4), [2, 3]);
     }
@@ -243,7 +243,7 @@ mod tests {
         let mut resume = started(StartFrom::Time(Timestamp(1)));
         assert_eq!(resume.admit(lane(1), Offset(4), 4, Offset(6)), Ok(Admit::From(Offset(6))));
         resume.advance(lane(1), Offset(8));
-        // From then on it is a lane like any other.
+        // From then on, the lane is checked for holes as usual.
         assert!(matches!(
             resume.admit(lane(1), Offset(9), 1, Offset(9)),
             Err(ConsumeError::Hole { expected: Offset(8), .. })
@@ -264,7 +264,7 @@ mod tests {
         let mut resume = started(StartFrom::Start);
         resume.want_only([Partition(0)]);
         let other = Lane { partition: Partition(1), ..lane(1) };
-        // What would be a hole in a lane that is read.
+        // These would be holes in a selected partition.
         assert_eq!(resume.admit(other, Offset(3), 2, Offset(3)), Ok(Admit::Nothing));
         assert_eq!(resume.on_gap(other, Offset(7), Offset(9)), Ok(None));
         let mut mark = Cursor::start(STREAM);

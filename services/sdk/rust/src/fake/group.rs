@@ -1,6 +1,6 @@
-//! A consumer group of the fake bus: who has which partitions, and what was committed. Pure.
+//! A consumer group of the fake bus, with its assignments and committed positions.
 //!
-//! Laws: a partition has one member at a time, and another gets it once it was given up, or its member was silent for too long.
+//! A partition has one owner at a time, and is reassigned only after it is released or the owner's session expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use super::stream::{REGION, Stream};
 
-/// A session's time, where the member does not say it.
+/// The session timeout if the member specifies none.
 const SESSION_MS: u64 = 10_000;
 
 #[derive(Debug)]
@@ -19,9 +19,9 @@ pub(super) struct Group {
     committed_ms: u64,
     pub(super) generation: u64,
     members: BTreeMap<String, Member>,
-    /// Members whose instance ids others have.
+    /// Members that were replaced by another process with the same instance ID.
     fenced: BTreeSet<String>,
-    /// By partition.
+    /// Indexed by partition.
     shares: Vec<Share>,
     pub(super) committed: Cursor,
 }
@@ -34,7 +34,7 @@ struct Member {
     session_ms: u64,
 }
 
-/// Who has a partition.
+/// The ownership of one partition.
 #[derive(Debug, Default)]
 struct Share {
     member: Option<String>,
@@ -64,7 +64,7 @@ impl Group {
         }
     }
 
-    /// A sign of life. `latest` is the time of the last event that was stored.
+    /// Handles a member's heartbeat. `latest_hlc` is the time of the last stored event.
     pub(super) fn hear(
         &mut self,
         request: &v1::HeartbeatRequest,
@@ -103,7 +103,7 @@ impl Group {
         Ok(())
     }
 
-    /// Whoever was silent for too long has lost what it had, and may have handled more than it committed.
+    /// Removes members whose session has expired. They may have processed more than they committed.
     fn bury(&mut self, now: u64, latest: Hlc) {
         let is_dead = |member: &Member| now >= member.heard_ms.saturating_add(member.session_ms);
         let dead = self.members.iter().filter(|(_, member)| is_dead(member));
@@ -116,7 +116,7 @@ impl Group {
         }
     }
 
-    /// A new process takes the place of the one that had its instance id.
+    /// Lets a new process take over from the member with the same instance ID.
     fn succeed(&mut self, request: &v1::HeartbeatRequest, latest: Hlc) {
         let is_before = |name: &String, member: &Member| {
             !request.instance.is_empty() && member.instance == request.instance && *name != request.member
@@ -139,14 +139,14 @@ impl Group {
         self.generation += 1;
     }
 
-    /// Gives everybody as many partitions as the others, one more or less. Nobody loses one that need not.
+    /// Balances partition counts to within one, moving as few partitions as possible.
     fn balance(&mut self) {
         let keeps = |member: &String| {
             let kept = self.shares.iter().filter(|share| share.is_of(member) && !share.give_up);
             (kept.count(), member.clone())
         };
         let mut members: Vec<(usize, String)> = self.members.keys().map(keeps).collect();
-        // Who has the most keeps the odd ones.
+        // The members with the most partitions keep the remainder.
         members.sort_by_key(|(kept, _)| std::cmp::Reverse(*kept));
         let (partitions, count) = (self.shares.len(), members.len().max(1));
         let mut has_changed = false;
@@ -168,7 +168,7 @@ impl Group {
         self.generation += u64::from(has_changed);
     }
 
-    /// What a member has.
+    /// Returns the partitions assigned to a member.
     pub(super) fn assigned(&self, member: &str) -> Vec<v1::AssignedPartition> {
         let shares = (0..).zip(&self.shares).filter(|(_, share)| share.is_of(member));
         let row = |(partition, share): (u32, &Share)| v1::AssignedPartition {
@@ -208,7 +208,7 @@ impl Group {
         lost
     }
 
-    /// Goes on from another place.
+    /// Moves the committed position. Fails if the group has members.
     pub(super) fn reset(&mut self, to: Cursor, now: u64) -> Result<(), ApiError> {
         self.bury(now, Hlc::ZERO);
         self.refuse_members()?;
@@ -252,12 +252,12 @@ impl Group {
     }
 }
 
-/// The fake counts events, and no bytes or times.
+/// Builds a lag with only an event count, since the fake tracks no bytes or times.
 pub(super) fn lag(events: u64) -> v1::GroupLag {
     v1::GroupLag { events, ..v1::GroupLag::default() }
 }
 
-/// How many events there are from one place to another, of one partition or of all.
+/// Counts the events between two cursors, in one partition or in all.
 pub(super) fn events_between(from: &Cursor, to: &Cursor, only: Option<u32>) -> u64 {
     let lanes = to.lanes().filter(|(lane, _)| only.is_none_or(|only| lane.partition.0 == only));
     lanes.map(|(lane, next)| next.0.saturating_sub(from.next(lane.origin, lane.partition).0)).sum()

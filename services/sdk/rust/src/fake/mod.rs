@@ -66,7 +66,7 @@ use self::serve::Face;
 use crate::client::{Inside, MESSAGE_BYTES};
 use crate::{Client, ClientOptions};
 
-/// What a connection holds that was not read yet.
+/// The buffer size of an in-memory connection.
 const UNREAD: usize = 1024 * 1024;
 
 /// An in-memory bus. Clones share the same state.
@@ -118,7 +118,7 @@ fn stream_ref(name: &str) -> v1::StreamRef {
     v1::StreamRef { tenant: ClientOptions::default().tenant.into(), stream: name.to_owned() }
 }
 
-/// A connection whose other end answers.
+/// Opens an in-memory connection and serves its other end.
 fn connection(region: &Arc<Region>) -> DuplexStream {
     let face = Face(Arc::clone(region));
     let (near, far) = tokio::io::duplex(UNREAD);
@@ -128,7 +128,7 @@ fn connection(region: &Arc<Region>) -> DuplexStream {
         .add_service(StreamServiceServer::new(face.clone()))
         .add_service(GroupServiceServer::new(face.clone()))
         .add_service(QueueServiceServer::new(face));
-    // Ends at once: the connection goes on by itself.
+    // This task ends immediately, and the connection is served by its own.
     tokio::spawn(server.serve_with_incoming(tokio_stream::once(Ok::<_, Infallible>(far))));
     near
 }

@@ -1,7 +1,7 @@
-//! A work queue of the fake bus: which events are to be handled, who has them, and what became of them. Pure.
+//! A work queue of the fake bus, with its pending events and leases.
 //!
-//! Laws: an event has one worker at a time. It goes to the dead letters once it was tried as often as it may be. With an order by key, it
-//! waits for all earlier ones of its key.
+//! An event is leased to one worker at a time, and is dead-lettered when its tries are used up. With key ordering, it
+//! waits for all earlier events of its key.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -17,25 +17,24 @@ const SECOND: u64 = 1000;
 const LONGEST_LEASE: u64 = 12 * 3600 * SECOND;
 const LONGEST_DELAY: u64 = 15 * 60 * SECOND;
 const MOST_TRIES: u32 = 1000;
-/// What a call takes at most.
 const MOST: usize = 1000;
 
 #[derive(Debug)]
 pub(super) struct Queue {
-    /// As they hold: nothing in them is 0 that stands for another number.
+    /// The effective settings, with all defaults filled in.
     pub(super) settings: v1::QueueSettings,
     created_ms: u64,
-    /// What was taken in of the stream.
+    /// How far the stream has been read into `events`.
     next: Cursor,
-    /// What is not done, in the order in which it came.
+    /// The unfinished events, in arrival order.
     events: BTreeMap<u64, Queued>,
     last: u64,
     leases: u64,
-    /// What the stream of dead letters does not have yet.
+    /// Dead letters not yet published to the dead-letter stream.
     letters: Vec<Letter>,
 }
 
-/// An event that ended in the dead letters.
+/// An event that was dead-lettered.
 #[derive(Debug)]
 pub(super) struct Letter {
     pub(super) lane: Lane,
@@ -51,16 +50,16 @@ struct Queued {
     event: v1::StoredEvent,
     tries: u32,
     state: State,
-    /// Of whoever had it last. It counts until another has the event, also when its time is over.
+    /// The latest lease. Even after it expires, it stays valid until the event is leased again.
     lease: Bytes,
     worker: String,
-    /// Of the last try that failed.
+    /// The reason for the last failed try.
     reason: String,
 }
 
 #[derive(Debug)]
 enum State {
-    /// For a worker, from then on.
+    /// Available to workers from `from_ms` on.
     Waits {
         from_ms: u64,
     },
@@ -76,7 +75,7 @@ impl Queued {
     }
 }
 
-/// The settings as they hold.
+/// Fills in the defaults and validates the settings.
 pub(super) fn effective(
     settings: v1::QueueSettings,
     stream: &str,
@@ -123,7 +122,7 @@ impl Queue {
         }
     }
 
-    /// Sees what the stream has, and whose time is over.
+    /// Reads new events from the stream and expires overdue leases.
     pub(super) fn look(&mut self, stream: &Stream, now: u64) {
         while let Some(batch) = stream.next_batch(&mut self.next, &[]) {
             let lane = stream.lane(batch.lane.as_ref().map_or(0, |lane| lane.partition));
@@ -153,7 +152,7 @@ impl Queue {
         }
     }
 
-    /// Leases what is to be handled.
+    /// Leases ready events to a worker.
     pub(super) fn lease(&mut self, request: &v1::ReceiveRequest, now: u64) -> Vec<v1::LeasedEvent> {
         let lease_ms = if request.lease_ms == 0 { self.settings.lease_ms } else { request.lease_ms };
         let most = (request.max_events as usize).clamp(1, MOST);
@@ -191,7 +190,7 @@ impl Queue {
         leased
     }
 
-    /// What became of a leased event. False: it is not leased so any more.
+    /// Applies the outcome of a leased event. Returns false if the lease is no longer valid.
     pub(super) fn settle(&mut self, settlement: v1::Settlement, now: u64) -> bool {
         let is_it = |queued: &Queued| queued.lease == settlement.lease && !queued.is_dead();
         let found = self.events.iter_mut().find(|(_, queued)| is_it(queued));
@@ -218,7 +217,7 @@ impl Queue {
         true
     }
 
-    /// A try failed: there is another one from then on, if it may have one.
+    /// Records a failed try. Schedules a retry at `retry_at_ms` if tries remain, and otherwise dead-letters the event.
     fn failed(&mut self, number: u64, reason: String, again: Option<u64>) {
         let Some(queued) = self.events.get_mut(&number) else { return };
         queued.reason = reason;
@@ -236,12 +235,12 @@ impl Queue {
         };
     }
 
-    /// What is to be published to the stream of dead letters.
+    /// Takes the dead letters that are yet to be published.
     pub(super) fn take_letters(&mut self) -> Vec<Letter> {
         std::mem::take(&mut self.letters)
     }
 
-    /// When a worker may get something that it does not get now.
+    /// Returns the next time at which a delay or lease ends.
     pub(super) fn next_due(&self, now: u64) -> Option<u64> {
         let due = self.events.values().filter_map(|queued| match queued.state {
             State::Waits { from_ms } => Some(from_ms),
@@ -251,7 +250,7 @@ impl Queue {
         due.filter(|due| *due > now).min()
     }
 
-    /// Why an event is where it is.
+    /// Reports an event's state in the queue and the reason for it.
     pub(super) fn explain(&self, lane: Lane, offset: Offset, now: u64) -> v1::GetQueuedEventResponse {
         let is_it = |queued: &Queued| queued.lane == lane && queued.event.offset == offset.0;
         let Some((number, queued)) = self.events.iter().find(|(_, queued)| is_it(queued)) else {
@@ -291,7 +290,7 @@ impl Queue {
         }
     }
 
-    /// Has dead events be tried anew, so many at most; 0: all. How many.
+    /// Requeues up to `limit` dead events, or all if it is 0. Returns how many.
     pub(super) fn redrive(&mut self, most: u32, now: u64) -> u32 {
         let most = if most == 0 { usize::MAX } else { most as usize };
         let mut redriven = 0;
@@ -303,7 +302,7 @@ impl Queue {
         redriven
     }
 
-    /// Goes on from another place, and forgets what was under way.
+    /// Moves the queue to another position and discards its unfinished events.
     pub(super) fn reset(&mut self, to: Cursor) -> Result<(), ApiError> {
         self.refuse_workers()?;
         self.next = to;
@@ -319,7 +318,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Behind all that was taken in.
+    /// Returns the position after the last event read from the stream.
     pub(super) fn place(&self) -> &Cursor {
         &self.next
     }
@@ -346,7 +345,6 @@ impl Queue {
     }
 }
 
-/// As the wire has it.
 fn stored(event: meridian_batch::Event, offset: Offset) -> v1::StoredEvent {
     let headers = event.headers.into_iter().map(|header| v1::Header { key: header.key, value: header.value });
     v1::StoredEvent {

@@ -1,4 +1,4 @@
-//! What the fake bus keeps, and how calls wait for it.
+//! The state of the fake bus, and long polling for changes to it.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -18,16 +18,16 @@ use super::queue::{Letter, Queue, effective};
 use super::stream::Stream;
 use crate::StartFrom;
 
-/// What calls share.
+/// The fake region, shared by all calls.
 #[derive(Debug)]
 pub(super) struct Region {
     state: Mutex<State>,
-    /// How often it has changed.
+    /// Publishes the state's change counter.
     changed: watch::Sender<u64>,
     begun: (Instant, Timestamp),
 }
 
-/// A call's answer, or when to ask again if nothing changes before.
+/// A long poll's result, or the time at which to poll again if nothing changes earlier.
 pub(super) enum Asked<T> {
     Answer(T),
     Again(u64),
@@ -45,7 +45,7 @@ impl Region {
         at.0 + begun.elapsed().as_millis() as u64
     }
 
-    /// Looks at what there is, or changes it.
+    /// Runs `action` on the locked state, and wakes long polls if it changed.
     pub(super) fn act<T>(&self, act: impl FnOnce(&mut State, u64) -> T) -> T {
         let now = self.now();
         let (answer, changes) = {
@@ -56,7 +56,7 @@ impl Region {
         answer
     }
 
-    /// Asks whenever something has changed, until there is an answer.
+    /// Calls `poll` after every change until it is ready.
     pub(super) async fn ask<T>(
         &self,
         mut ask: impl FnMut(&mut State, u64) -> Result<Asked<T>, ApiError>,
@@ -79,7 +79,7 @@ impl Region {
     }
 }
 
-/// Tenant and name.
+/// A tenant and a stream name.
 type Name = (String, String);
 
 #[derive(Debug, Default)]
@@ -116,7 +116,7 @@ impl State {
         find(&self.streams, of)
     }
 
-    /// The same, which must have this id; 0: any.
+    /// Returns a stream after checking its ID, unless `id` is 0.
     pub(super) fn stream_meant(&self, of: Option<&v1::StreamRef>, id: u64) -> Result<&Stream, ApiError> {
         let stream = self.stream(of)?;
         if id != 0 && id != stream.id().0 {
@@ -126,7 +126,7 @@ impl State {
         Ok(stream)
     }
 
-    /// True: it is new.
+    /// Creates a stream. The flag is false if it already existed.
     pub(super) fn create(
         &mut self,
         of: Option<&v1::StreamRef>,
@@ -238,7 +238,7 @@ impl State {
         self.hooks.as_ref().is_some_and(switch)
     }
 
-    /// A member's sign of life. The first one makes the group.
+    /// Handles a member's heartbeat, creating the group if necessary.
     pub(super) fn heartbeat(
         &mut self,
         request: &v1::HeartbeatRequest,
@@ -293,7 +293,7 @@ impl State {
         self.groups.get_mut(&key).ok_or_else(|| no_group(name))
     }
 
-    /// True: it was there.
+    /// Creates a group. The flag is true if it already existed.
     pub(super) fn create_group(
         &mut self,
         request: &v1::CreateGroupRequest,
@@ -316,7 +316,7 @@ impl State {
         Ok((self.describe(of, now)?, false))
     }
 
-    /// A group, or a queue.
+    /// Describes a group or a queue.
     pub(super) fn describe(
         &mut self,
         (of, name): (Option<&v1::StreamRef>, &str),
@@ -335,7 +335,7 @@ impl State {
         Ok(v1::Group { stream: of.cloned(), group: name.to_owned(), ..found })
     }
 
-    /// Of one stream, or of all.
+    /// Lists the groups and queues of one stream, or of all.
     pub(super) fn list(&mut self, of: Option<&v1::StreamRef>, now: u64) -> Vec<v1::GroupSummary> {
         let is_meant = |row: &v1::Stream| of.is_none_or(|of| of.stream.is_empty()) || row.name.as_ref() == of;
         let rows = self.streams.values().map(|stream| &stream.row).filter(|row| is_meant(row));
@@ -360,7 +360,7 @@ impl State {
         found
     }
 
-    /// The positions before and after.
+    /// Resets a group or queue, and returns its positions before and after.
     pub(super) fn reset(
         &mut self,
         request: &v1::ResetGroupRequest,
@@ -397,7 +397,7 @@ impl State {
         Ok(())
     }
 
-    /// Makes a queue, or changes its settings. True: it was there.
+    /// Creates a queue or changes its settings. The flag is true if it already existed.
     pub(super) fn put_queue(
         &mut self,
         (of, name): (Option<&v1::StreamRef>, &str),
@@ -426,7 +426,7 @@ impl State {
         Ok((settings, existed))
     }
 
-    /// Makes a queue with the default settings, where there is nothing of that name.
+    /// Creates a queue with default settings, unless a queue or group has that name.
     pub(super) fn begin_queue(
         &mut self,
         (of, name): (Option<&v1::StreamRef>, &str),
@@ -439,7 +439,7 @@ impl State {
         Ok(())
     }
 
-    /// Does something with a queue as it is now, and publishes the dead letters that come of it.
+    /// Syncs a queue, runs `action` on it, and publishes the resulting dead letters.
     pub(super) fn with_queue<T>(
         &mut self,
         (of, name): (Option<&v1::StreamRef>, &str),
@@ -463,7 +463,7 @@ impl State {
         Ok(answer)
     }
 
-    /// Workers look again.
+    /// Wakes the workers that are long-polling.
     pub(super) fn has_changed(&mut self) {
         self.changes += 1;
     }
@@ -513,7 +513,7 @@ fn is_no_queue(name: &str) -> ApiError {
     ApiError::new(Reason::InvalidArgument, format!("{name} is a consumer group, not a work queue"))
 }
 
-/// A place that a client names.
+/// Parses a cursor from a request.
 pub(super) fn cursor_of(bytes: &[u8]) -> Result<Cursor, ApiError> {
     Cursor::from_bytes(bytes).map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))
 }

@@ -1,4 +1,4 @@
-//! What is published to a stream of the fake bus, at its offsets. Pure.
+//! A stream of the fake bus, with its partitions' logs.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -12,11 +12,11 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::StartFrom;
 
-/// The one region.
+/// The name of the fake's only region.
 pub(super) const REGION: &str = "fake";
 pub(super) const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
 
-/// So many batches of a producer are known when they come again.
+/// How many recent batches per producer are deduplicated.
 const KNOWN_BATCHES: usize = 5;
 
 #[derive(Debug)]
@@ -99,7 +99,7 @@ impl Stream {
         stream
     }
 
-    /// Has as many partitions as its row says.
+    /// Adds logs to match the partition count in the settings.
     pub(super) fn grow(&mut self) {
         for partition in 0..self.partitions() {
             self.logs.entry((Partition(partition), ORIGIN)).or_default();
@@ -118,7 +118,7 @@ impl Stream {
         Lane { stream: self.id(), partition: Partition(partition), origin: ORIGIN }
     }
 
-    /// Behind the last event of each partition.
+    /// Returns the position after the last event of each partition.
     pub(super) fn end(&self) -> Cursor {
         self.place(|log| log.end)
     }
@@ -131,7 +131,7 @@ impl Stream {
         cursor
     }
 
-    /// Where reading begins.
+    /// Resolves a start position to a cursor.
     pub(super) fn begin(&self, from: &StartFrom) -> Result<Cursor, ApiError> {
         match from {
             StartFrom::Start => Ok(Cursor::start(self.id())),
@@ -152,7 +152,7 @@ impl Stream {
         }
     }
 
-    /// Stores a batch, unless it is there.
+    /// Stores a batch, unless it is a duplicate.
     pub(super) fn publish(
         &mut self,
         request: &v1::PublishBatchesRequest,
@@ -195,7 +195,7 @@ impl Stream {
         Ok(v1::PublishedBatch { first: Some(first), events: info.events, duplicate: known.is_some() })
     }
 
-    /// The next batch behind a cursor, which moves on; in the order in which they were stored. None named: of all partitions.
+    /// Returns the earliest stored batch after `next` and advances `next` past it. An empty `partitions` means all.
     pub(super) fn next_batch(&self, next: &mut Cursor, only: &[u32]) -> Option<v1::Batch> {
         let logs =
             self.logs.iter().filter(|((partition, _), _)| only.is_empty() || only.contains(&partition.0));
@@ -251,10 +251,10 @@ impl Stream {
     }
 }
 
-/// The events of a batch that were asked for.
+/// Returns a batch's events from `first_wanted` on.
 pub(super) fn records(batch: &v1::Batch) -> impl Iterator<Item = Record> + use<> {
     let first = Offset(batch.first_wanted);
-    // It was validated when it came.
+    // The batch was validated when it was published.
     let records = decode(batch.batch.clone(), &Limits::STORED).into_iter().flatten();
     records.filter(move |record| record.offset >= first)
 }

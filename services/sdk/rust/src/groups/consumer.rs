@@ -1,4 +1,4 @@
-//! The application's side of a member: events one by one, and what it says of them.
+//! The application's side of a group member: delivers events and records which are processed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::client::Client;
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::{ConsumeError, Consumer, ConsumerOptions, Item, SdkError, StartFrom};
 
-/// A stream that is gone is looked for again after this: it may have been created anew.
+/// Delay before retrying a deleted stream, which may have been recreated.
 const STREAM_AGAIN: Duration = Duration::from_millis(500);
 
 /// A member of a consumer group. It receives the events of the partitions assigned to it.
@@ -49,14 +49,14 @@ pub struct GroupConsumer {
     stream: String,
     options: GroupOptions,
     session: Arc<Session>,
-    /// The task that sends signs of life. Ends with this.
+    /// The task that sends heartbeats and commits. Aborted when the consumer is dropped.
     keeper: JoinSet<()>,
     reader: Option<Consumer>,
-    /// As of which change of the member's partitions; none: it is to be opened anew.
+    /// The assignment version that `reader` was opened for. `None` if it must be reopened.
     reads: Option<u64>,
-    /// Partitions that go once the application asks again.
+    /// Partitions to release when the application requests the next item.
     revoking: Vec<Partition>,
-    /// Since when the stream is not there.
+    /// Since when the stream has been missing.
     gone_since: Option<Instant>,
     stalls: StallReporter,
 }
@@ -94,7 +94,7 @@ impl Client {
     }
 }
 
-/// The application waits for an event. When it stops to, its time for handling begins.
+/// Marks the application as waiting for an event. Dropping it starts the `max_handling` timer.
 struct Asking(Arc<Session>);
 
 impl Asking {
@@ -159,7 +159,7 @@ impl GroupConsumer {
     pub async fn next_item(&mut self) -> Result<Option<GroupItem>, GroupError> {
         let session = Arc::clone(&self.session);
         let _asking = Asking::begin(&session, &std::mem::take(&mut self.revoking));
-        // Where one thread does everything, signs of life must go out while events are at hand, too.
+        // On a single-threaded runtime, yield so that heartbeats go out even while events are ready.
         tokio::task::coop::consume_budget().await;
         loop {
             if session.is_stopped() {
@@ -226,7 +226,8 @@ impl GroupConsumer {
         self.committed().await
     }
 
-    /// Not by `&self`: its future could not move between threads then, as a reader is used by one at a time.
+    /// Commits and reports lost partitions. Takes `&mut self` because the reader is not `Sync`, so a future borrowing
+    /// `&self` would not be `Send`.
     async fn committed(&mut self) -> Result<(), GroupError> {
         match self.session.commit().await? {
             lost if lost.is_empty() => Ok(()),
@@ -272,14 +273,14 @@ impl GroupConsumer {
     pub async fn close(mut self) -> Result<(), GroupError> {
         call(self.options.on_revoked.as_ref(), &self.partitions());
         let committed = self.session.commit().await;
-        // No sign of life after the last one.
+        // Stop the task so that no heartbeat follows the leave request.
         self.keeper.shutdown().await;
         self.session.leave().await;
         call(self.options.on_lost.as_ref(), &committed?);
         Ok(())
     }
 
-    /// Calls the hook; some: the application is told, too.
+    /// Runs the hook for a notification, and returns an item if the application must see it too.
     fn tell(&mut self, news: News) -> Result<Option<GroupItem>, GroupError> {
         match news {
             News::Assigned(partitions) => call(self.options.on_assigned.as_ref(), &partitions),
@@ -294,7 +295,7 @@ impl GroupConsumer {
         Ok(None)
     }
 
-    /// Reads what the member has now, from where it is.
+    /// Opens a reader for the member's current partitions and positions.
     fn open(&mut self) -> Result<(), GroupError> {
         let (reading, changes) = self.session.member(|member, _| (member.reading(), member.changes()));
         self.reader = None;
@@ -313,7 +314,7 @@ impl GroupConsumer {
         Ok(())
     }
 
-    /// None: it is nothing to tell, or not this member's any more.
+    /// Converts a reader item for the application. Returns `None` for marks and for items from an outdated assignment.
     fn give(&self, item: Item) -> Option<GroupItem> {
         match item {
             Item::Event(event) => {
@@ -331,11 +332,11 @@ impl GroupConsumer {
         self.session.member(|member, now| member.give((lane, next, hlc), changes, now))
     }
 
-    /// The next try begins anew from where the member is.
+    /// Drops the reader, so that the next attempt restarts from the member's position.
     fn broke_off(&mut self, error: ConsumeError) -> Result<(), GroupError> {
         (self.reader, self.reads) = (None, None);
         let since = *self.gone_since.get_or_insert_with(Instant::now);
-        // The group says soon which stream has the name now.
+        // The group soon reports the stream that has the name now.
         if is_gone(&error) && since.elapsed() < self.options.session_timeout {
             return Ok(());
         }
@@ -344,7 +345,7 @@ impl GroupConsumer {
     }
 }
 
-/// Whether the stream that was read is no more.
+/// Whether the error means that the stream was deleted.
 fn is_gone(error: &ConsumeError) -> bool {
     match error {
         ConsumeError::OtherStream { .. } => true,
@@ -355,7 +356,7 @@ fn is_gone(error: &ConsumeError) -> bool {
     }
 }
 
-/// The next item, if there is anything to read.
+/// Returns the reader's next item, or waits forever if there is no reader.
 async fn read(reader: Option<&mut Consumer>) -> Result<Item, ConsumeError> {
     match reader {
         Some(reader) => reader.next().await,

@@ -1,4 +1,4 @@
-//! Why a member of a group cannot go on.
+//! The error type of consumer group members.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
-//! The rules of a member's life: what it has, which sign of life is next, what was handled and what is committed. Pure.
+//! The sans-IO state machine of a group member: its partitions, heartbeats and commits.
 //!
-//! Flows in: answers, failures, what the application did, the time. Flows out: heartbeats and commits to send, news for the application.
-//! Laws: no event is given of a partition that others may have. What is committed was handled. A partition that is to be given up is held
-//! until the application is done with it.
+//! No event is delivered from a partition that another member may own. Only processed events are committed. A revoked
+//! partition is retained until the application has finished with it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -13,83 +12,82 @@ use meridian_wire::Reason;
 use super::GroupError;
 use crate::SdkError;
 
-/// Between an answer and the next heartbeat, so that a group that changes all the time costs no more than this.
+/// Minimum time between a response and the next heartbeat, which bounds the cost of a constantly changing group.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Before another try of what was refused for now, or could not be committed.
+/// Delay before retrying a failed heartbeat or commit.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// When nothing is due.
+/// The wake-up interval when nothing is due.
 const IDLE: Duration = Duration::from_secs(3600);
 
-/// What a member goes by.
+/// A member's timing settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rules {
-    /// How long the group waits for a sign of life.
+    /// How long the group waits for a heartbeat.
     pub(super) session: Duration,
-    /// How long the application may take until it asks for the next event.
+    /// Maximum time between the application's requests for events.
     pub(super) max_handling: Duration,
-    /// How often what was handled is committed; none: only when the application says so.
+    /// Interval of automatic commits. `None` if the application commits manually.
     pub(super) commit_every: Option<Duration>,
 }
 
-/// What happened.
+/// An input to [`Member::step`].
 #[derive(Debug)]
 pub(super) enum Input {
     /// Time passed, or the application did something.
     Look,
-    /// A heartbeat was answered.
+    /// A heartbeat got a response.
     Answered {
-        /// Which one.
         beat: u64,
-        /// When the try was sent that was answered.
+        /// When the successful attempt was sent.
         sent: Instant,
         answer: Assignment,
     },
-    /// No node answered a heartbeat, or it was refused.
+    /// A heartbeat was rejected or got no response.
     Failed { beat: u64, error: SdkError },
-    /// The commit that was asked for is over.
+    /// The requested commit has finished.
     CommitEnded(CommitEnd),
 }
 
-/// What came of a commit.
+/// The result of an automatic commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CommitEnd {
     Kept,
-    /// No node could help.
+    /// No node could serve the commit. A retry may succeed.
     Failed,
-    /// Another try would end the same way.
+    /// The commit was rejected, and retrying cannot help.
     Refused,
 }
 
-/// What is to be done.
+/// An action that a [`Member`] asks its session to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// Send this, and forget the heartbeat before it.
+    /// Send this heartbeat and abandon the previous one.
     Heartbeat(Beat),
-    /// Commit what there is to commit.
+    /// Commit the processed positions.
     Commit,
-    /// There is news for the application.
+    /// Wake the application, which has notifications pending.
     Tell,
 }
 
-/// A sign of life.
+/// The member's part of a heartbeat request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Beat {
     pub(super) number: u64,
     pub(super) generation: u64,
     pub(super) holds: Vec<(Partition, u64)>,
-    /// How long the answer may wait for news.
+    /// How long the server may delay its response while waiting for a change.
     pub(super) wait: Duration,
     pub(super) leaves: bool,
 }
 
-/// What the group says that a member has.
+/// A member's partitions according to the group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Assignment {
     pub(super) generation: u64,
     pub(super) partitions: Vec<Assigned>,
-    /// Where to go on, and in which stream.
+    /// The committed positions, which also identify the stream.
     pub(super) cursor: Cursor,
-    /// Who works, where that is another region.
+    /// The group's active region if that is another one, and otherwise empty.
     pub(super) active_region: String,
     /// The stream's partition count that the assignment was made for.
     pub(super) stream_partitions: u32,
@@ -101,39 +99,39 @@ pub(super) struct Assigned {
     pub(super) epoch: u64,
     pub(super) give_up: bool,
     pub(super) repeated_before: Hlc,
-    /// Whatever was published there may come again.
+    /// Any event published in this region may be a redelivery.
     pub(super) repeated_region: Option<RegionId>,
 }
 
-/// For the application, in this order.
+/// A membership change for the application. Notifications are delivered in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum News {
     Assigned(Vec<Partition>),
-    /// To be finished: [`Member::finish`].
+    /// The application must confirm these partitions with [`Member::finish`].
     Revoked(Vec<Partition>),
     Lost(Vec<Partition>),
-    /// It is no member until it asks for an event again.
+    /// The member has left the group until the application requests an event again.
     Ended(GroupError),
 }
 
-/// What is to be read, and from where.
+/// The partitions to read and their start positions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Reading {
     pub(super) from: Cursor,
-    /// At least one.
+    /// Never empty.
     pub(super) partitions: Vec<Partition>,
-    /// As in [`Assignment`].
+    /// See [`Assignment::stream_partitions`].
     pub(super) stream_partitions: u32,
 }
 
-/// That an event may be given.
+/// Details of an event that may be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Given {
     pub(super) epoch: u64,
     pub(super) may_be_repeated: bool,
 }
 
-/// What is to be committed.
+/// Processed positions that are not committed yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Handled {
     pub(super) holds: Vec<(Partition, u64)>,
@@ -143,18 +141,18 @@ pub(super) struct Handled {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Stage {
     Member,
-    /// It joins anew once the application asks for an event.
+    /// The member rejoins when the application requests an event.
     Away,
-    /// For good.
+    /// The member has left permanently.
     Over(GroupError),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Reads,
-    /// It is to go to others, and the application does not know yet or has work of it.
+    /// The partition is being reassigned, and the application has not finished with it.
     Revoked,
-    /// The application is done with it: once that is committed it goes.
+    /// The application has finished with the partition, which is released once committed.
     Finished,
 }
 
@@ -167,7 +165,7 @@ struct Held {
     places: BTreeMap<Origin, Place>,
 }
 
-/// Next offsets of a lane: committed ≤ handled ≤ given.
+/// The next offsets of a lane, with `committed` ≤ `processed` ≤ `delivered`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Place {
     given: Offset,
@@ -181,7 +179,7 @@ impl Held {
     }
 }
 
-/// A member, from its first heartbeat on.
+/// The state of one group member.
 #[derive(Debug)]
 pub(super) struct Member {
     rules: Rules,
@@ -192,22 +190,21 @@ pub(super) struct Member {
     held: BTreeMap<Partition, Held>,
     paused: BTreeSet<Partition>,
     active_region: String,
-    /// When the last heartbeat that was answered was sent; none: it has not joined.
+    /// When the last successful heartbeat was sent. `None` if the member has not joined.
     heard: Option<Instant>,
-    /// The last heartbeat's number.
+    /// The ID of the latest heartbeat.
     beat: u64,
-    /// It is under way.
     is_beating: bool,
     next_beat: Instant,
     is_committing: bool,
     next_commit: Instant,
-    /// After a commit failed: not before this.
+    /// The earliest time to retry after a failed commit.
     commit_again: Instant,
-    /// Since when the application has not asked; none: it waits for an event.
+    /// Since when the application has been busy. `None` while it waits for an event.
     busy_since: Option<Instant>,
     last_given: Option<Lane>,
     news: VecDeque<News>,
-    /// How often what is to be read has changed.
+    /// Incremented whenever the read plan changes.
     changes: u64,
 }
 
@@ -236,7 +233,7 @@ impl Member {
         }
     }
 
-    /// Takes what happened, and says what to do.
+    /// Handles one input and returns the resulting effects.
     pub(super) fn step(&mut self, input: Input, now: Instant) -> Vec<Effect> {
         match input {
             Input::Look => {}
@@ -247,7 +244,7 @@ impl Member {
                 self.take(answer);
             }
             Input::Failed { beat, error } if self.awaits(beat) => self.failed(error, now),
-            // Late: another heartbeat has been sent since, or it is no member any more.
+            // Ignore late results of a superseded heartbeat or an ended membership.
             Input::Answered { .. } | Input::Failed { .. } => {}
             Input::CommitEnded(end) => self.commit_ended(end, now),
         }
@@ -255,7 +252,8 @@ impl Member {
         let mut effects = Vec::new();
         if self.stage == Stage::Member {
             if self.busy_since.is_some_and(|since| now >= since + self.rules.max_handling) {
-                // Without a word: what it does now is not committed, and comes to others marked as possibly repeated.
+                // Leave without a request, so that the current work stays uncommitted and is redelivered as possibly
+                // repeated.
                 self.go_away(GroupError::HandledTooLong { allowed: self.rules.max_handling });
             } else {
                 self.release(now);
@@ -274,14 +272,14 @@ impl Member {
         effects
     }
 
-    /// When to look again, if nothing happens before.
+    /// Returns when `step` must next be called if no input arrives.
     pub(super) fn look_at(&self, now: Instant) -> Instant {
         if self.stage != Stage::Member {
             return now + IDLE;
         }
         let beat = (!self.is_beating).then_some(self.next_beat);
         let session = self.heard.map(|heard| heard + self.rules.session);
-        // An application that waits for an event may get one right away.
+        // A waiting application may receive an event immediately.
         let handling = Some(self.busy_since.unwrap_or(now) + self.rules.max_handling);
         let commits = self.rules.commit_every.is_some() && !self.is_committing;
         let commit = commits.then_some(self.next_commit.max(self.commit_again));
@@ -306,7 +304,7 @@ impl Member {
 
     fn take(&mut self, answer: Assignment) {
         if answer.cursor.stream != self.stream {
-            // Deleted and created again: what was held is of no stream any more.
+            // The stream was recreated, so the owned partitions no longer exist.
             self.lose_all();
             self.stream = answer.cursor.stream;
         }
@@ -324,12 +322,12 @@ impl Member {
                     revoked.push(row.partition);
                 }
             } else if !row.give_up {
-                // What is to be given up was given up already: the answer is from before that was heard.
+                // A revoked partition that is not owned was already released before the group learnt of it.
                 self.held.insert(row.partition, Held::new(&row, &answer.cursor));
                 assigned.push(row.partition);
             }
         }
-        // After a growth, the old subscription gets no more events.
+        // After a partition increase, the old subscription gets no more events.
         let has_grown = self.stream_partitions != answer.stream_partitions;
         self.stream_partitions = answer.stream_partitions;
         if has_grown || !assigned.is_empty() || !revoked.is_empty() {
@@ -352,7 +350,7 @@ impl Member {
                 self.go_away(error.clone());
                 self.stage = Stage::Over(error);
             }
-            // Until its session is over, a stream that is gone may be made again, and a node that is old be upgraded.
+            // Retry until the session expires, since the stream may be recreated or an old node upgraded.
             error if self.heard.is_some() => {
                 tracing::debug!(%error, "heartbeat failed, retrying");
             }
@@ -360,7 +358,7 @@ impl Member {
         }
     }
 
-    /// The group has not heard of it for so long that others may have its partitions.
+    /// Drops all partitions and rejoins if the session has expired, because other members may own them by now.
     fn end_silent_session(&mut self, now: Instant) {
         if self.heard.is_some_and(|heard| now >= heard + self.rules.session) {
             self.lose_all();
@@ -368,10 +366,11 @@ impl Member {
         }
     }
 
-    /// With the generation that it knew: by that the group tells it from a new process that takes its instance's place.
+    /// Rejoins with the last known generation, by which the group distinguishes this member from a new process with its
+    /// instance ID.
     fn join_anew(&mut self, now: Instant) {
         self.heard = None;
-        // What is still under way comes too late.
+        // Ignore the response to any heartbeat in flight.
         (self.is_beating, self.next_beat) = (false, now);
     }
 
@@ -386,7 +385,7 @@ impl Member {
         self.lose(|_, _| true);
     }
 
-    /// With a partition goes all that was not committed of it.
+    /// Drops the matching partitions together with their uncommitted progress.
     fn lose(&mut self, is_lost: impl Fn(Partition, &Held) -> bool) {
         let mut lost = Vec::new();
         self.held.retain(|partition, held| {
@@ -407,7 +406,7 @@ impl Member {
         self.held.values().any(|held| held.state == State::Finished)
     }
 
-    /// Lets go what is finished and committed: the others hear it at once.
+    /// Releases the finished and committed partitions, and makes a heartbeat due immediately.
     fn release(&mut self, now: Instant) {
         let before = self.held.len();
         self.held.retain(|_, held| held.state != State::Finished || !held.is_committed());
@@ -434,7 +433,7 @@ impl Member {
             self.commit_again = now + AGAIN_AFTER;
         }
         if end == CommitEnd::Refused {
-            // To keep partitions for ever helps nobody: whoever gets them handles the rest again.
+            // Release the partitions anyway. Their new owners reprocess the uncommitted events.
             let finished = self.held.values_mut().filter(|held| held.state == State::Finished);
             finished.flat_map(|held| held.places.values_mut()).for_each(|place| {
                 place.committed = place.handled;
@@ -457,9 +456,10 @@ impl Held {
     }
 }
 
-/// What the application does.
+/// Calls made on behalf of the application.
 impl Member {
-    /// It asks for an event, and so is done with the one before. True: the member has something to do at once.
+    /// Records that the application requests an event, and so has processed the previous one. Returns true if the
+    /// member must rejoin now.
     pub(super) fn asks(&mut self, now: Instant) -> bool {
         self.end_silent_session(now);
         self.busy_since = None;
@@ -474,7 +474,7 @@ impl Member {
         joins
     }
 
-    /// It has an event, or does something else.
+    /// Records that the application has stopped waiting for an event.
     pub(super) fn went_busy(&mut self, now: Instant) {
         self.busy_since = Some(now);
     }
@@ -487,7 +487,7 @@ impl Member {
         }
     }
 
-    /// What it does not know yet.
+    /// Takes the next notification. A terminated member keeps returning its error.
     pub(super) fn news(&mut self) -> Option<News> {
         let news = self.news.pop_front();
         match (&self.stage, news) {
@@ -496,12 +496,12 @@ impl Member {
         }
     }
 
-    /// Rises whenever something else is to be read.
+    /// A counter that increases whenever the read plan changes.
     pub(super) fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// None: nothing for now.
+    /// Returns the partitions to read, or `None` if there are none.
     pub(super) fn reading(&self) -> Option<Reading> {
         let mut from = Cursor::start(self.stream);
         let mut partitions = Vec::new();
@@ -520,7 +520,8 @@ impl Member {
         })
     }
 
-    /// What was read as of `changes` up to `next` is to be given now. None: it is not this member's to handle, or comes again.
+    /// Records the delivery of a lane up to `next`, read under plan `version`. Returns `None` if the plan is outdated
+    /// or the partition is not owned.
     pub(super) fn give(
         &mut self,
         (lane, next, hlc): (Lane, Offset, Hlc),
@@ -538,7 +539,7 @@ impl Member {
         Some(Given { epoch: held.epoch, may_be_repeated })
     }
 
-    /// It is done with partitions that are to go.
+    /// Records that the application has finished with revoked partitions.
     pub(super) fn finish(&mut self, partitions: &[Partition]) {
         for partition in partitions {
             if let Some(held) = self.held.get_mut(partition).filter(|held| held.state == State::Revoked) {
@@ -547,14 +548,14 @@ impl Member {
         }
     }
 
-    /// It has handled all that it was given.
+    /// Marks all delivered events as processed.
     pub(super) fn handled_all(&mut self) {
         self.held.values_mut().flat_map(|held| held.places.values_mut()).for_each(|place| {
             place.handled = place.given;
         });
     }
 
-    /// It has handled a lane of a partition, as it was given in that epoch, up to `next`. False: others have it.
+    /// Marks a lane as processed up to `next`. Returns false if its partition is no longer owned in `epoch`.
     pub(super) fn handled(&mut self, lane: Lane, epoch: u64, next: Offset) -> bool {
         let held = self.held.get_mut(&lane.partition).filter(|held| held.epoch == epoch);
         let Some(held) = held.filter(|_| lane.stream == self.stream) else { return false };
@@ -563,7 +564,7 @@ impl Member {
         true
     }
 
-    /// Partitions of which no event is to come for a while, or again.
+    /// Pauses or resumes delivery from partitions.
     pub(super) fn pause(&mut self, partitions: &[Partition], is_paused: bool) {
         for partition in partitions.iter().filter(|partition| self.held.contains_key(*partition)) {
             let is_new =
@@ -572,18 +573,18 @@ impl Member {
         }
     }
 
-    /// All that it has and need not give up.
+    /// Returns the owned partitions that are not revoked.
     pub(super) fn partitions(&self) -> Vec<Partition> {
         let reads = self.held.iter().filter(|(_, held)| held.state == State::Reads);
         reads.map(|(partition, _)| *partition).collect()
     }
 
-    /// Who works, where that is another region.
+    /// Returns the group's active region if that is another one.
     pub(super) fn active_region(&self) -> Option<&str> {
         (!self.active_region.is_empty()).then_some(self.active_region.as_str())
     }
 
-    /// What was handled and is not committed; none: nothing.
+    /// Returns the processed but uncommitted positions, if any.
     pub(super) fn to_commit(&self) -> Option<Handled> {
         let mut cursor = Cursor::start(self.stream);
         let mut holds = Vec::new();
@@ -596,7 +597,7 @@ impl Member {
         (!holds.is_empty()).then_some(Handled { holds, cursor })
     }
 
-    /// That was committed, but for what is lost.
+    /// Records a successful commit, and drops the `lost` partitions.
     pub(super) fn committed(&mut self, commit: &Handled, lost: &[Partition]) {
         if commit.cursor.stream != self.stream {
             return;
@@ -615,7 +616,8 @@ impl Member {
         }
     }
 
-    /// The last sign of life; none: it is no member any more. One that does not leave keeps what it has until its session is over.
+    /// Builds the last heartbeat, or `None` if no longer a member. Without `leaves`, the partitions stay assigned until
+    /// the session expires.
     pub(super) fn last_beat(&mut self, leaves: bool) -> Option<Beat> {
         let is_member = self.stage == Stage::Member;
         is_member.then(|| Beat { wait: Duration::ZERO, ..self.heartbeat(leaves) })

@@ -1,4 +1,4 @@
-//! The laws of `member`, without a server: what may get lost, come late or change on the way.
+//! Tests `Member` without a server, against lost, late and changing responses.
 
 use std::time::{Duration, Instant};
 
@@ -48,7 +48,7 @@ impl Life {
         Self { member: Member::new(rules, now), now }
     }
 
-    /// One that joined, and has these partitions, each from offset 10.
+    /// Creates a member that has joined and owns these partitions, each from offset 10.
     fn with(partitions: &[u32]) -> Self {
         let mut life = Self::new(Some(5 * SECOND));
         let beat = life.beat();
@@ -67,7 +67,7 @@ impl Life {
         effects
     }
 
-    /// The heartbeat that is due now.
+    /// Returns the heartbeat that is due now.
     fn beat(&mut self) -> Beat {
         let effects = self.step(Input::Look);
         let beat = effects.into_iter().find_map(|effect| match effect {
@@ -100,7 +100,7 @@ impl Life {
         std::iter::from_fn(|| self.member.news()).collect()
     }
 
-    /// Gives the event before `next`, as the application gets it.
+    /// Tries to deliver the event before `next`, and returns whether that was allowed.
     fn gives(&mut self, partition: u32, next: u64) -> bool {
         let changes = self.member.changes();
         self.member.give((lane(partition), Offset(next), Hlc(7)), changes, self.now).is_some()
@@ -213,7 +213,7 @@ fn an_answer_to_an_older_heartbeat_changes_nothing() {
         life.answer(stale.number, 9, &[has(5, 1)]);
     }
     assert_eq!((life.news(), life.reads()), (vec![], vec![(0, 10)]));
-    // It was sent before the group heard that it goes.
+    // This response predates the group learning of the release.
     life.answer(newer.number, 2, &[has(0, 1), gives_up(1, 1)]);
     assert_eq!((life.news(), life.reads()), (vec![], vec![(0, 10)]));
 }
@@ -229,7 +229,7 @@ fn what_is_to_go_is_held_until_the_application_is_done_and_that_is_committed() {
     assert_eq!(life.reads(), [(0, 10)]);
     life.passes(SECOND);
     assert_eq!(life.beat().holds.len(), 2, "it is handled still");
-    // The next event is asked for.
+    // The application requests the next event.
     life.member.asks(life.now);
     life.member.finish(&[Partition(1)]);
     assert_eq!(life.step(Input::Look), [Effect::Commit]);
@@ -298,7 +298,7 @@ fn an_event_is_committed_once_the_next_is_asked_for() {
     assert!(life.gives(0, 12));
     life.member.went_busy(life.now);
     life.passes(4 * SECOND);
-    // Or its session would be over.
+    // Renew the session, which would otherwise expire.
     life.answer(2, 1, &[has(0, 1)]);
     life.passes(SECOND);
     assert!(life.step(Input::Look).contains(&Effect::Commit));

@@ -1,7 +1,7 @@
-//! Consumer groups: a service that runs in several copies handles each event of a stream once, and goes on where it was.
+//! Consumer groups, in which the instances of a service share a stream's events and resume from committed positions.
 //!
-//! `member` has the rules of a member's life, and is pure. `session` does what they say: it sends heartbeats and commits in a task of its
-//! own, so that a slow handler keeps its partitions. `consumer` gives the events.
+//! `member` is the sans-IO state machine. `session` executes its heartbeats and commits in a background task, so that a
+//! slow handler keeps its partitions. `consumer` delivers the events.
 
 mod consumer;
 mod error;
@@ -30,7 +30,7 @@ pub struct GroupEvent {
     /// Whether the event may be a redelivery. The partition's previous owner may have processed it before failing, or a
     /// member in another region may have processed it.
     pub may_be_repeated: bool,
-    /// Which time its partition was given to somebody.
+    /// The assignment epoch of the event's partition.
     epoch: u64,
 }
 

@@ -1,4 +1,4 @@
-//! What a member of a group may set. Every default is meant to be kept.
+//! Options for a group member. The defaults suit most applications.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use meridian_wire::v1;
 use crate::StartFrom;
 use crate::options::{MAX_HANDLING, setters};
 
-/// What is called when partitions come or go.
+/// A callback for assigned, revoked or lost partitions.
 pub(super) type Hook = Arc<dyn Fn(&[Partition]) + Send + Sync>;
 
 /// Whether a group works separately in each region or across all regions.
@@ -42,7 +42,7 @@ pub struct GroupOptions {
     pub(super) scope: Option<GroupScope>,
     pub(super) session_timeout: Duration,
     pub(super) max_handling: Duration,
-    /// None: the application commits.
+    /// `None` if the application commits manually.
     pub(super) commit_every: Option<Duration>,
     pub(super) credit_bytes: u64,
     pub(super) on_assigned: Option<Hook>,

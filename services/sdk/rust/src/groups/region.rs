@@ -17,12 +17,12 @@ use crate::client::{Channel, Client, NodeIndex, cluster, groups};
 pub(super) struct RegionPin {
     /// The region that last answered a heartbeat.
     home: Mutex<Option<String>>,
-    /// What each node has reported about itself and the cluster.
+    /// The cached topology that each node has reported.
     topologies: Mutex<BTreeMap<NodeIndex, Arc<v1::GetTopologyResponse>>>,
 }
 
 impl RegionPin {
-    /// Records that the node has answered a heartbeat.
+    /// Pins the region of the node that responded to a heartbeat.
     pub(super) fn answered_by(&self, node: NodeIndex) {
         let region = self.topologies.lock().get(&node).map(|topology| topology.region.clone());
         *self.home.lock() = region;
@@ -105,7 +105,6 @@ async fn find(
     Ok(listed.iter().find(|row| row.group == member.group && !row.is_queue).map(v1::GroupSummary::scope))
 }
 
-/// An endpoint without its scheme.
 fn address(endpoint: &str) -> &str {
     endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest).trim_end_matches('/')
 }

@@ -1,4 +1,4 @@
-//! Does what `member` says: sends heartbeats and commits, in a task of its own.
+//! Executes a member's heartbeats and commits in a background task.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,7 +21,7 @@ use crate::SdkError;
 use crate::client::{Channel, Client, NodeIndex, groups};
 use crate::shell::{end_of, host, millis, now};
 
-/// A time that can be added to now, whatever the options say.
+/// Caps configured durations, so that adding them to an `Instant` cannot overflow.
 const FOREVER: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// A handle that stops a [`GroupConsumer`](crate::GroupConsumer) or [`QueueWorker`](crate::QueueWorker) from another
@@ -46,32 +46,33 @@ impl Stopper {
         self.bell.news.notify_one();
     }
 
-    /// Until it was called. Dropping the future loses nothing.
+    /// Waits until `stop` is called. Cancel-safe.
     pub(crate) async fn stopped(&self) {
         while !self.bell.is_stopped.load(Ordering::Acquire) {
             self.bell.news.notified().await;
         }
-        // Whoever else waits for it.
+        // Pass the wake-up on to any other waiter.
         self.bell.news.notify_one();
     }
 }
 
-/// Wakes the application where it waits for an event.
+/// Wakes the application while it waits for an event.
 #[derive(Debug, Default)]
 struct Bell {
     is_stopped: AtomicBool,
     news: Notify,
 }
 
-/// A member that joins. Dropped before it has, it leaves: the group may have heard it, and others would wait until its session is over.
+/// Leaves the group if a join is cancelled. The group may have registered the member, and others would wait for its
+/// session to expire.
 struct Joining(Option<Arc<Session>>);
 
 impl Drop for Joining {
     fn drop(&mut self) {
-        // Who has an instance id comes back, and takes over what this one was given.
+        // A static member is expected to return and take over this assignment.
         let session = self.0.take().filter(|session| session.request.instance.is_empty());
         if let (Some(session), Ok(runtime)) = (session, Handle::try_current()) {
-            // Where no node hears it, whoever gave up knows that already.
+            // Ignore a failure, since the caller has already given up.
             runtime.spawn(async move {
                 let _ = session.say_last().await;
             });
@@ -79,16 +80,16 @@ impl Drop for Joining {
     }
 }
 
-/// What the application and the task share.
+/// The state shared by the application and the background task.
 pub(super) struct Session {
     client: Client,
-    /// Of each heartbeat, but for what the member says.
+    /// The fields that are the same in every heartbeat.
     request: v1::HeartbeatRequest,
     member: Mutex<Member>,
     region: RegionPin,
-    /// One commit at a time, so that none goes back behind a later one.
+    /// Serialises commits, so that an older one cannot overwrite a newer one.
     committing: tokio::sync::Mutex<()>,
-    /// The application did something that the task should look at.
+    /// Wakes the background task after the application has changed the member's state.
     did: Notify,
     bell: Arc<Bell>,
 }
@@ -107,7 +108,7 @@ impl Session {
             member: Uuid::new_v4().to_string(),
             instance: options.instance.clone(),
             host: host(),
-            // Never 0, which stands for another time.
+            // Never send 0, which selects the default.
             session_timeout_ms: millis(options.session_timeout).max(1),
             start: Some(options::start(&options.start)),
             scope: options::scope(options.scope).into(),
@@ -134,12 +135,12 @@ impl Session {
                 let answer = Arc::clone(&session).heartbeat(beat).await;
                 if let Input::Failed { error, .. } = answer {
                     if matches!(error, SdkError::Refused(_)) {
-                        // No node has taken it in.
+                        // No node has registered the member.
                         joining.0 = None;
                     }
                     return Err(error.into());
                 }
-                // Nothing is due yet but to tell the application, which asks by itself.
+                // The only possible effect is a notification, which the application polls for itself.
                 session.member(|member, now| {
                     member.went_busy(now);
                     member.step(answer, now);
@@ -150,7 +151,7 @@ impl Session {
         Ok(session)
     }
 
-    /// The task. Ends when it is dropped.
+    /// Runs the background task until it is dropped.
     pub(super) async fn keep(self: Arc<Self>) {
         let mut heartbeat: Option<BoxFuture<'static, Input>> = None;
         let mut commit: Option<BoxFuture<'static, Input>> = None;
@@ -177,12 +178,12 @@ impl Session {
         }
     }
 
-    /// The member's rules, for a moment.
+    /// Runs `action` on the locked member state.
     pub(super) fn member<T>(&self, act: impl FnOnce(&mut Member, Instant) -> T) -> T {
         act(&mut self.member.lock(), now())
     }
 
-    /// The task is to look at what the application did.
+    /// Makes the background task re-evaluate the member's state.
     pub(super) fn look(&self) {
         self.did.notify_one();
     }
@@ -191,7 +192,7 @@ impl Session {
         self.bell.is_stopped.load(Ordering::Acquire)
     }
 
-    /// Until there may be news, or it is to stop. Dropping the future loses nothing.
+    /// Waits for a possible notification or a stop request. Cancel-safe.
     pub(super) async fn rung(&self) {
         self.bell.news.notified().await;
     }
@@ -200,19 +201,19 @@ impl Session {
         Stopper { bell: Arc::clone(&self.bell) }
     }
 
-    /// Sends a sign of life until a node answers.
+    /// Sends a heartbeat, retrying until a node responds.
     async fn heartbeat(self: Arc<Self>, beat: Beat) -> Input {
-        // Who has nothing to lose can wait for a connection.
+        // A member without a session to lose can afford to wait for a connection.
         let patience = match beat.wait {
             Duration::ZERO => self.client.options().attempt_timeout,
             _ => Duration::from_millis(self.request.session_timeout_ms) / 6,
         };
-        // The client gives a call up after a while, also one that only waits for news.
+        // Stay within the client's retry limit, which also applies to long polls.
         let longest = beat.wait.min(self.client.options().retry_for / 2);
         let sent = Mutex::new(None);
         let session = &*self;
         let ask = |(node, channel): (NodeIndex, Channel)| {
-            // After a failure an answer is worth more than news.
+            // A retry asks for an immediate response instead of long polling.
             let is_again = sent.lock().replace(now()).is_some();
             let wait = if is_again { Duration::ZERO } else { longest };
             let request = self.request_for(&beat, wait);
@@ -280,7 +281,8 @@ impl Session {
         Input::CommitEnded(end)
     }
 
-    /// Commits what was handled; the partitions of which nothing was kept, since others have them.
+    /// Commits the processed positions, and returns the partitions that were not committed because other members own
+    /// them.
     pub(super) async fn commit(&self) -> Result<Vec<Partition>, SdkError> {
         let _turn = self.committing.lock().await;
         let handled = self.member.lock().to_commit();
@@ -302,7 +304,7 @@ impl Session {
         Ok(lost)
     }
 
-    /// The last sign of life. Where it does not come through, the others wait until the session's time is over.
+    /// Sends the final heartbeat. If it fails, the other members wait for the session to expire.
     pub(super) async fn leave(self: Arc<Self>) {
         if let Err(why) = Arc::clone(&self).say_last().await {
             tracing::warn!(group = self.request.group, why, "failed to send the request to leave the group");
@@ -310,7 +312,7 @@ impl Session {
     }
 
     async fn say_last(self: Arc<Self>) -> Result<(), String> {
-        // Who has an instance id comes back, and goes on with what it had.
+        // A static member does not leave, so that it gets its partitions back on restart.
         let leaves = self.request.instance.is_empty();
         let beat = self.member.lock().last_beat(leaves);
         let Some(beat) = beat else { return Ok(()) };
@@ -329,7 +331,7 @@ fn held(holds: &[(Partition, u64)]) -> Vec<v1::HeldPartition> {
 
 fn assignment(answer: v1::HeartbeatResponse) -> Result<Assignment, SdkError> {
     let stream = StreamId(answer.stream_id);
-    // Who has nothing needs no place.
+    // A member without partitions gets no cursor.
     let cursor = if answer.cursor.is_empty() {
         Cursor::start(stream)
     } else {

@@ -1,11 +1,15 @@
-//! The publisher's rules, without I/O: events, answers, connections, leaders and time come in; requests and outcomes go
-//! out.
+//! The publisher's sans-IO core: turns events, responses, leader changes and time into requests and outcomes.
 //!
-//! Laws: a batch's bytes and number never change once it has them, as long as its stream lives; within a partition batches are sent in order, and
-//! sent again in order; an event fails only if none before it in its partition is still open, and with it fails all
-//! that was taken for that partition before the failure; a session is used once per partition. Each partition is at one
-//! node at a time: it goes to another once all that it sent is answered, or is to be sent again from the oldest on. A region that does not
-//! answer may be left for another one: there `elsewhere` has the laws.
+//! Invariants:
+//! - Once numbered, a batch's bytes and sequence never change while its stream exists.
+//! - A partition's batches are sent and resent in order.
+//! - An event fails only when no earlier event of its partition is pending, and all events queued for that partition
+//!   before the failure fail with it.
+//! - A session is used once per partition.
+//! - A partition uses one node at a time. It moves once all its requests are answered, or is resent from the oldest
+//!   batch.
+//!
+//! Failover to another region has its own rules, in `failover`.
 
 mod elsewhere;
 mod growth;
@@ -34,29 +38,29 @@ use crate::trouble::Troubles;
 use elsewhere::Service;
 use recreated::Recreated;
 
-/// A node that answers nothing for so long may not be the leader any more: the region is asked who is.
+/// After this long without a response, the leaders are refreshed, since the node may have lost leadership.
 pub(super) const PROBE: Duration = Duration::from_millis(300);
-/// How long a node that is not the leader any more is waited for, before what it has not answered is sent to the new one;
-/// but for one that was silent before that already.
+/// How long to wait for a former leader before resending its unanswered batches to the new one. Skipped if it was
+/// already slow to respond.
 const LEAVE: Duration = Duration::from_millis(500);
-/// In a region of several nodes, one that was deposed and does not know it yet refuses sequences that are right. It is
-/// believed once that was the only answer for so long and so often.
+/// Sequence errors are retried until they have persisted for this long and this many times. With several nodes, a
+/// deposed leader may reject correct sequences.
 const DOUBT: (Duration, u32) = (Duration::from_secs(5), 4);
 
-/// A stream that is not there any more may be created again in a moment: for so long that is waited for.
+/// How long to wait for a deleted stream to be recreated.
 const GONE: Duration = Duration::from_secs(5);
 
-/// What the core needs to know.
+/// The configuration of a [`Core`].
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) stream: StreamRef,
-    /// The stream of that name that events go to.
+    /// The ID of the stream that currently has the name.
     pub(crate) stream_id: StreamId,
-    /// Among how many a key's is chosen.
+    /// The partition count used to map keys to partitions.
     pub(crate) partitions: u32,
     pub(crate) codec: Codec,
     pub(crate) batch_bytes: usize,
-    /// The largest event that the stream took when the publisher began.
+    /// The stream's maximum event size when the publisher started.
     pub(crate) event_bytes: usize,
     pub(crate) progress_timeout: Duration,
     pub(crate) answer_timeout: Duration,
@@ -65,61 +69,61 @@ pub(crate) struct Settings {
     pub(crate) max_backoff: Duration,
 }
 
-/// Where a batch is.
+/// The position of a stored batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) lane: Lane,
     pub(crate) first: Offset,
     pub(crate) hlc: Hlc,
     pub(crate) regions: Arc<[String]>,
-    /// So many more were to have it, and had not reported it in time.
+    /// How many required regions had not confirmed the batch in time.
     pub(crate) missing_regions: u32,
     pub(crate) duplicate: bool,
 }
 
-/// An event that was taken.
+/// The result of queuing an event.
 #[derive(Debug)]
 pub(crate) struct Pushed<T> {
     pub(crate) ticket: T,
-    /// The node to which there is something to send now that there was not before.
+    /// The node whose sender must be woken, because it has new work.
     pub(crate) news_for: Option<NodeIndex>,
-    /// It cannot be sent yet: a session must be fetched, or time must pass. What takes batches off the core sees to neither.
+    /// Whether the event must wait for a session or a timer, neither of which the sender handles.
     pub(crate) waits: bool,
 }
 
-/// What became of a batch.
+/// The result of a batch, with the waiters to notify.
 #[derive(Debug)]
 pub(crate) struct Outcome<W> {
     pub(crate) waiters: W,
     pub(crate) result: Result<Place, PublishError>,
 }
 
-/// A request under way on a connection.
+/// A request in flight on a connection.
 struct Attempt {
     node: NodeIndex,
     partition: usize,
     sequence: Sequence,
-    /// Its batch is sent to another node: the answer is not waited for any more.
+    /// Whether the response is no longer awaited, because the batch goes to another node.
     left: bool,
 }
 
 /// A connection to a node.
 struct Connection {
-    /// Requests without an answer.
+    /// Number of requests without a response.
     open: usize,
-    /// When the last answer came, or the first request after none was open was sent.
+    /// When the last response arrived, or a request was sent on an idle connection.
     answered: Instant,
-    /// When the region was last asked because of its silence.
+    /// When the connection's slowness last triggered a leader refresh.
     probed: Instant,
 }
 
 impl Connection {
-    /// When the region is asked whether this is the leader still.
+    /// Returns when to refresh the leaders if no response arrives.
     fn probe_at(&self) -> Option<Instant> {
         (self.open > 0).then(|| self.answered.max(self.probed) + PROBE)
     }
 
-    /// Whether what was sent is unanswered for long enough to ask so.
+    /// Whether requests have been unanswered for at least [`LEADER_PROBE_AFTER`].
     fn is_silent(&self, now: Instant) -> bool {
         self.open > 0 && now >= self.answered + PROBE
     }
@@ -128,14 +132,14 @@ impl Connection {
 pub(crate) struct Core<W> {
     settings: Settings,
     wanted: Wanted,
-    /// Also those that are new, and to which no key belongs yet.
+    /// Includes newly added partitions to which no key is mapped yet.
     partitions: Vec<Partition<W>>,
-    /// The stream has grown, and what was sent before that is waited for.
+    /// Whether partitions were added and the earlier requests are being drained.
     grows: bool,
     spare: Spare,
-    /// Where events without a key go until the batch is closed.
+    /// The partition for events without a key, until its batch is closed.
     sticky: usize,
-    /// Where the search for the next batch begins, so that no partition starves.
+    /// The partition at which the search for the next batch starts, so that none starves.
     scan: usize,
     session: Option<Session>,
     generation: u64,
@@ -144,19 +148,19 @@ pub(crate) struct Core<W> {
     next_request: u64,
     /// Whether the region has more than one node.
     several: bool,
-    /// Who leads may have changed.
+    /// Whether the leaders may have changed.
     stale: bool,
-    /// Something happened that is another task's to act on.
+    /// Whether another task has something to act on.
     news: bool,
-    /// Events without an outcome.
+    /// Number of events without an outcome.
     open: u64,
-    /// When the last acknowledgement came, or the first event after none was open.
+    /// When the last acknowledgement arrived, or an event was queued while none was pending.
     progress: Instant,
     service: Service,
     troubles: Troubles,
-    /// The stream is another, until all that was sent to the one before is answered.
+    /// Set after the stream was recreated, until all requests to the old one are answered.
     recreated: Option<Recreated>,
-    /// Since when it is not there at all.
+    /// Since when the stream has been missing.
     gone_since: Option<Instant>,
     failed: Option<PublishError>,
     outcomes: VecDeque<Outcome<W>>,
@@ -196,14 +200,14 @@ impl<W: Waiters> Core<W> {
         }
     }
 
-    /// What is sent from now on is to be in other regions, too.
+    /// Sets how many regions must store the batches sent from now on.
     pub(crate) fn wait_for(&mut self, wanted: Wanted) {
         self.wanted = wanted;
     }
 
-    // ---- events in
+    // Queuing events.
 
-    /// Takes an event. The order of calls is the order in its partition.
+    /// Queues an event. The order of calls is the order within its partition.
     pub(crate) fn push(
         &mut self,
         now: Instant,
@@ -233,7 +237,7 @@ impl<W: Waiters> Core<W> {
         if !partition.has_work() {
             partition.expire_session(now, self.settings.session_idle);
         }
-        // Whoever was told of the first event that waits takes all that wait with it.
+        // Only the first queued event wakes the sender, which then takes all of them.
         let is_news = !partition.has_unnumbered();
         let ticket = partition.push(event, by_key, waiter, &mut self.spare).map_err(PublishError::Event)?;
         let news_for = is_news.then(|| partition.target());
@@ -252,9 +256,9 @@ impl<W: Waiters> Core<W> {
         }
     }
 
-    // ---- the session
+    // Producer session.
 
-    /// Whether something can only be sent with a new session.
+    /// Whether some batch cannot be sent without a new session.
     pub(crate) fn wants_session(&self) -> bool {
         self.failed.is_none() && self.partitions.iter().any(|p| p.wants_session(self.session.as_ref()))
     }
@@ -264,9 +268,9 @@ impl<W: Waiters> Core<W> {
         self.session = Some(Session { id, epoch, generation: self.generation });
     }
 
-    // ---- leaders
+    // Leaders.
 
-    /// Where each partition goes from now on, and whether there is more than one node to ask.
+    /// Sets the target node of each partition, and whether the region has more than one node.
     pub(crate) fn set_targets(&mut self, now: Instant, targets: &[NodeIndex], several: bool) {
         self.several = several;
         for (partition, target) in self.partitions.iter_mut().zip(targets) {
@@ -277,19 +281,19 @@ impl<W: Waiters> Core<W> {
         }
     }
 
-    /// Whether who leads may have changed since this was last asked.
+    /// Returns and clears the flag that the leaders may have changed.
     pub(crate) fn take_stale(&mut self) -> bool {
         std::mem::take(&mut self.stale)
     }
 
-    /// Whether something happened since this was last asked that another task may have to act on.
+    /// Returns and clears the flag that another task must be woken.
     pub(crate) fn take_news(&mut self) -> bool {
         std::mem::take(&mut self.news)
     }
 
-    // ---- requests out
+    // Outgoing requests.
 
-    /// The nodes to which something is to be sent and there is no connection, each once.
+    /// Returns the distinct nodes that have batches ready but no connection.
     pub(crate) fn wants_links(&self, now: Instant) -> Vec<NodeIndex> {
         if self.failed.is_some() {
             return Vec::new();
@@ -302,13 +306,13 @@ impl<W: Waiters> Core<W> {
         nodes
     }
 
-    /// Whether [`Core::next_request`] has something.
+    /// Whether [`Core::next_request`] would return a request for `node`.
     pub(crate) fn can_send(&self, now: Instant, node: NodeIndex) -> bool {
         let ready = |p: &Partition<W>| p.target() == node && p.is_ready(now, self.session.as_ref());
         self.failed.is_none() && self.links.contains_key(&node) && self.partitions.iter().any(ready)
     }
 
-    /// The next request for a node.
+    /// Takes the next request to send to `node`.
     pub(crate) fn next_request(&mut self, now: Instant, node: NodeIndex) -> Option<PublishBatchesRequest> {
         if self.failed.is_some() {
             return None;
@@ -348,7 +352,7 @@ impl<W: Waiters> Core<W> {
                     });
                 }
                 Err((error, Dropped { waiters, events, .. })) => {
-                    // A codec without memory. What is before this batch is still open; nothing good comes of going on.
+                    // The codec ran out of memory. Earlier batches are still pending, so stop the publisher.
                     self.resolve(waiters, events, Err(PublishError::Event(error.clone())));
                     self.fail_all(now, PublishError::Event(error));
                     return None;
@@ -358,14 +362,14 @@ impl<W: Waiters> Core<W> {
         None
     }
 
-    // ---- connections
+    // Connections.
 
     pub(crate) fn on_connected(&mut self, now: Instant, node: NodeIndex) {
         self.links.insert(node, Connection { open: 0, answered: now, probed: now });
     }
 
     pub(crate) fn on_disconnected(&mut self, node: NodeIndex, fault: Option<&Fault>) {
-        // A node answers all that it has taken before it ends a stream for a quota.
+        // A node answers every request it has accepted before closing a stream for a quota.
         if let Some(Fault::Retry { reason: Some(Reason::QuotaExceeded), .. }) = fault {
             self.never_sent(node);
         }
@@ -374,17 +378,17 @@ impl<W: Waiters> Core<W> {
         for partition in self.partitions.iter_mut().filter(|partition| partition.is_at(node)) {
             partition.disconnected();
         }
-        // What was outstanding there may go to another node now.
+        // The node's outstanding batches may go to another node now.
         self.news = true;
         if let Some(fault) = fault {
             self.troubles.note(node, fault);
         }
     }
 
-    /// A connection to that node ended without having come up: what was taken for it was sent to nobody.
+    /// Undoes the attempts of a connection whose requests never reached the node.
     pub(crate) fn never_sent(&mut self, node: NodeIndex) {
         for attempt in self.attempts.values_mut().filter(|attempt| attempt.node == node && !attempt.left) {
-            // So that no try is taken back twice.
+            // Ensure that no attempt is undone twice.
             attempt.left = true;
             let window = &mut self.partitions[attempt.partition].window;
             if let Some(batch) = window.iter_mut().find(|batch| batch.sequence == attempt.sequence) {
@@ -393,32 +397,32 @@ impl<W: Waiters> Core<W> {
         }
     }
 
-    /// Whether nothing goes to that node any more, and nothing that matters is to come from it: what was left there would only
-    /// be in the way of what goes there next.
+    /// Whether a node is neither a target nor awaited, so that its connection can be closed before abandoned requests
+    /// delay later ones.
     pub(crate) fn is_unneeded(&self, node: NodeIndex) -> bool {
         let is_awaited = |attempt: &Attempt| attempt.node == node && !attempt.left;
         self.partitions.iter().all(|partition| partition.target() != node)
             && !self.attempts.values().any(is_awaited)
     }
 
-    /// Something does not work, and is tried again.
+    /// Records an error that is being retried.
     pub(crate) fn on_trouble(&mut self, node: NodeIndex, fault: &Fault) {
         self.troubles.note(node, fault);
     }
 
-    /// Whether what was sent to that node is unanswered for so long that another connection is worth a try.
+    /// Whether a node's requests have been unanswered for so long that it should be reconnected.
     pub(crate) fn is_silent(&self, now: Instant, node: NodeIndex) -> bool {
         self.silent_at(node).is_some_and(|at| now >= at)
     }
 
-    /// When silence on a connection is too long.
+    /// Returns when a connection's unanswered requests time out.
     pub(crate) fn silent_at(&self, node: NodeIndex) -> Option<Instant> {
         let link = self.links.get(&node).filter(|link| link.open > 0)?;
         Some(link.answered + self.settings.answer_timeout)
     }
 
     pub(crate) fn on_answer(&mut self, now: Instant, response: PublishBatchesResponse) {
-        // One that is not waited for any more may be of a stream that is gone.
+        // An abandoned request's response may describe a deleted stream.
         if self.attempts.get(&response.request_id).is_some_and(|attempt| !attempt.left) {
             self.on_partitions(now, growth::partitions_of(&response));
         }
@@ -442,12 +446,12 @@ impl<W: Waiters> Core<W> {
             link.answered = now;
             link.open = link.open.saturating_sub(1);
         }
-        // The partition itself may be gone by now.
+        // The partition itself may no longer exist.
         if left {
             return;
         }
         let partition = &mut self.partitions[index];
-        // An answer to a batch that failed meanwhile: it frees its place, and says nothing more.
+        // If the batch has failed meanwhile, the response only frees its slot.
         partition.answered();
         self.news |= partition.target() != node;
         let Some(batch) = partition.window.iter_mut().find(|batch| batch.sequence == sequence) else {
@@ -484,7 +488,7 @@ impl<W: Waiters> Core<W> {
                 return self.try_again(now, index, after, text);
             }
             Fault::Refused(error) if error.reason == Reason::StreamRecreated => {
-                // This try has stored nothing.
+                // This attempt stored nothing.
                 batch.tries -= 1;
                 return self.on_recreated(now, index, error);
             }
@@ -495,8 +499,8 @@ impl<W: Waiters> Core<W> {
                 }
                 return self.fail_open(now, &error);
             }
-            // The batch before it was refused, and will be sent first. Where that one begins the session, the server does
-            // not know the session yet.
+            // The previous batch was rejected and will be resent first. If that one starts the session, the server
+            // does not know the session yet.
             Fault::Refused(error) if !alone && is_of_sequence(error.reason) => {
                 return partition.rewind(now);
             }
@@ -526,7 +530,7 @@ impl<W: Waiters> Core<W> {
         self.fail_refused(now, index);
     }
 
-    /// Sends a partition's batches again after a while.
+    /// Resends a partition's batches after a backoff.
     fn try_again(&mut self, now: Instant, index: usize, after: Option<Duration>, text: String) {
         let partition = &mut self.partitions[index];
         let wait = step(self.settings.min_backoff, self.settings.max_backoff, partition.refusals);
@@ -536,7 +540,7 @@ impl<W: Waiters> Core<W> {
         self.troubles.refused(partition.target(), text);
     }
 
-    /// Fails the partition's oldest open batch if the server refused it, and with it all that was taken after it.
+    /// Fails the partition's oldest pending batch and all later ones, if the server rejected it.
     fn fail_refused(&mut self, now: Instant, index: usize) {
         let oldest = self.partitions[index].window.front_mut();
         let Some(error) = oldest.and_then(|batch| batch.refusal.take()) else { return };
@@ -545,16 +549,16 @@ impl<W: Waiters> Core<W> {
         for Dropped { waiters, events, tries } in self.partitions[index].drop_all(now) {
             let error = first.take().unwrap_or_else(|| PublishError::Abandoned {
                 earlier: Arc::clone(&earlier),
-                // The server takes no sequence past one that it refused.
+                // The server accepts no sequence after a rejected one.
                 stored: if earlier.stored() == Stored::No { Stored::No } else { stored_after(tries) },
             });
             self.resolve(waiters, events, Err(error));
         }
     }
 
-    // ---- time
+    // Timers.
 
-    /// When [`Core::on_time`] has something to do if nothing else happens.
+    /// Returns when [`Core::on_tick`] must next be called if no input arrives.
     pub(crate) fn wakes_at(&self) -> Option<Instant> {
         if self.failed.is_some() {
             return None;
@@ -594,7 +598,7 @@ impl<W: Waiters> Core<W> {
         self.fail_all(now, error);
     }
 
-    /// Waits no longer for nodes that say nothing of what was sent to them while they led: it is sent again elsewhere.
+    /// Stops waiting for former leaders that have not responded, so that their batches are resent to the new ones.
     fn leave_behind(&mut self, now: Instant) {
         let silent: Vec<NodeIndex> =
             self.links.iter().filter(|(_, link)| link.is_silent(now)).map(|(node, _)| *node).collect();
@@ -609,9 +613,9 @@ impl<W: Waiters> Core<W> {
         }
     }
 
-    // ---- outcomes out
+    // Outcomes.
 
-    /// Ends the publisher: everything open fails, and all that comes.
+    /// Stops the publisher, failing all pending and future events.
     pub(crate) fn fail_all(&mut self, now: Instant, error: PublishError) {
         if self.failed.is_some() {
             return;
@@ -644,31 +648,31 @@ impl<W: Waiters> Core<W> {
         std::mem::take(&mut self.outcomes)
     }
 
-    /// Events that were taken and have no outcome yet.
+    /// Returns the number of queued events without an outcome.
     pub(crate) fn open(&self) -> u64 {
         self.open
     }
 
-    /// Why nothing is taken any more.
+    /// Returns the error that stopped the publisher, if any.
     pub(crate) fn failed(&self) -> Option<&PublishError> {
         self.failed.as_ref()
     }
 
-    /// What stands in the way just now.
+    /// Returns the transient error that is being retried, if any.
     pub(crate) fn trouble(&self) -> Option<&str> {
         self.troubles.text()
     }
 }
 
-/// Whether a batch can be refused so for no fault but that of the one before it.
+/// Whether the rejection can be caused solely by the previous batch.
 const fn is_of_sequence(reason: Reason) -> bool {
     matches!(reason, Reason::OutOfSequence | Reason::ProducerExpired)
 }
 
-/// What a refusal means for the batch, which was sent `tries` times.
+/// Converts the rejection of a batch that was sent `tries` times into an error.
 fn refusal(index: usize, tries: u32, error: ApiError) -> PublishError {
     let partition = meridian_types::Partition(index as u32);
-    // A batch that was sent once is in the log only if that try is; the answer says that it is not.
+    // With a single attempt, the rejection proves that the batch is not stored.
     let stored = if tries <= 1 { Stored::No } else { Stored::Unknown };
     let message = error.message.clone();
     match error.reason {
@@ -679,7 +683,7 @@ fn refusal(index: usize, tries: u32, error: ApiError) -> PublishError {
     }
 }
 
-/// Checks an acknowledgement.
+/// Validates an acknowledgement and returns the batch's position.
 fn place(published: &PublishedBatch, partition: usize, events: u32) -> Result<Place, String> {
     let first = published.first.as_ref().ok_or("an acknowledgement has no position")?;
     let lane = first.lane.as_ref().ok_or("an acknowledgement has no lane")?;

@@ -1,4 +1,4 @@
-//! What a publisher does whose region does not answer, once another one takes over.
+//! Tests a publisher's failover to another region.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -8,7 +8,7 @@ use super::server::Server;
 use super::*;
 
 impl Bench {
-    /// Connected to another region, with a session from there.
+    /// Switches to another region, connects and obtains a session there.
     fn go_elsewhere(&mut self, repeats: bool) {
         self.core.turn_to_region(self.now, repeats);
         self.core.on_connected(self.now, NODE);
@@ -51,7 +51,7 @@ fn what_may_be_stored_is_sent_again_where_the_caller_allows_it() {
     let mut bench = Bench::ready();
     (0..6).for_each(|_| _ = bench.push());
     let sent = bench.send();
-    // Refused for good, which the other region may see otherwise.
+    // A permanent rejection, which the other region may not repeat.
     bench.refuse(&sent[1], Reason::BadBatch);
     bench.go_elsewhere(true);
     assert!(bench.outcomes().is_empty());
@@ -109,19 +109,19 @@ fn a_region_serves_as_long_as_it_deals_with_batches() {
     assert_eq!((bench.core.unserved_since(), bench.core.is_out_of_service()), (Some(begun), false));
     bench.refuse(&sent[0], Reason::NotLeader);
     assert_eq!((bench.core.unserved_since(), bench.core.is_out_of_service()), (Some(begun), true));
-    // It is there, and protects itself.
+    // An overloaded region is still up.
     bench.refuse(&sent[1], Reason::Overloaded);
     assert_eq!((bench.core.unserved_since(), bench.core.is_out_of_service()), (Some(bench.now), false));
     bench.pass(Duration::from_secs(5));
-    // It was asked, and answered.
+    // The region answered a health check.
     bench.core.wait_anew(bench.now);
     assert_eq!(bench.core.unserved_since(), Some(bench.now));
 }
 
-/// The offset, and whether it was there already.
+/// The offset of an appended batch, and whether it was a duplicate.
 type Answer = Result<(u64, bool), Reason>;
 
-/// Connections break, answers are lost and late, and at some moment another region takes over.
+/// Connections break, responses are lost or late, and at a random point another region takes over.
 #[test]
 fn over_seeds_nothing_is_lost_and_what_comes_twice_was_allowed_to() {
     let (mut twice, mut unknown) = (0, 0);
@@ -131,7 +131,7 @@ fn over_seeds_nothing_is_lost_and_what_comes_twice_was_allowed_to() {
         let mut bench = Bench::new(partitions, rng.random_range(1..400));
         let (mut regions, mut at) = ([Server::new(partitions), Server::new(partitions)], 0);
         let mut wire: VecDeque<PublishBatchesRequest> = VecDeque::new();
-        // Under way to a region from which no answer comes back.
+        // Requests still in flight to a region from which no response will return.
         let mut ghosts: VecDeque<(usize, PublishBatchesRequest)> = VecDeque::new();
         let mut answers: Vec<(PublishBatchesRequest, Answer)> = Vec::new();
         let mut ends: HashMap<u64, Option<PublishError>> = HashMap::new();

@@ -1,4 +1,4 @@
-//! Streams that grow under a publisher: step by step, and over seeds against a server that keeps what the protocol promises.
+//! Tests partition increases under a running publisher, step by step and with seeded runs against a model server.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -8,7 +8,7 @@ use rand::RngExt as _;
 use super::server::Server;
 use super::*;
 
-/// The answer of a node that knows of so many partitions.
+/// Builds the response of a node that knows of `partitions` partitions.
 fn answer(
     request: &PublishBatchesRequest,
     result: Result<(u64, bool), Reason>,
@@ -34,7 +34,7 @@ fn event(number: u64, key: Option<u64>) -> Event {
 
 fn key_that_moves(from: u32, to: u32) -> u64 {
     let of = |key: u64, among| partition_for_key(format!("key{key}").as_bytes(), among);
-    (0..).find(|key| of(*key, from) != of(*key, to)).expect("one of them moves")
+    (0..).find(|key| of(*key, from) != of(*key, to)).expect("some key changes its partition")
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn what_was_refused_and_what_waited_goes_where_its_key_belongs_now_and_in_order(
     server.partitions = 8;
     let results: Vec<_> = sent[1..].iter().map(|request| server.append(request)).collect();
     assert_eq!(results, [Err(Reason::PartitionsChanged); 3]);
-    // The last is refused before the first is acknowledged.
+    // The last batch is rejected before the first is acknowledged.
     for (request, result) in sent[1..].iter().zip(results).rev() {
         bench.core.on_answer(bench.now, answer(request, result, 8));
         push(&mut bench);
@@ -103,7 +103,7 @@ fn a_named_partition_is_kept_and_a_new_one_can_be_named_at_once() {
     let sent = bench.send();
     let places: Vec<_> = sent.iter().map(|request| (request.partition, content(request).2)).collect();
     assert!(places.contains(&(5, vec![2])) && places.contains(&(1, vec![3])), "{places:?}");
-    // A node that is behind takes nothing back.
+    // A lagging node cannot reduce the count.
     bench.core.on_partitions(bench.now, 4);
     assert_eq!(bench.core.partitions(), 8);
 }
@@ -131,7 +131,7 @@ fn what_is_refused_behind_a_returned_batch_was_never_stored() {
     assert!(bench.outcomes().is_empty());
 }
 
-/// The stream grows at any moment, while requests and answers are lost with connections, arrive late, or are refused.
+/// Partitions are added at random points, while requests and responses are lost, late or rejected.
 #[test]
 fn over_seeds_a_key_keeps_its_order_while_its_stream_grows_and_nothing_is_lost_or_stored_twice() {
     const KEYS: u64 = 5;
@@ -142,7 +142,7 @@ fn over_seeds_a_key_keeps_its_order_while_its_stream_grows_and_nothing_is_lost_o
         let mut server = Server::new(partitions);
         let (mut wire, mut ghosts, mut answers) = (VecDeque::new(), VecDeque::new(), Vec::new());
         let mut places: HashMap<u64, (u32, u64)> = HashMap::new();
-        // What the partition of each event follows from, and how many there were when it was stored.
+        // The events that name an explicit partition.
         let mut named: HashMap<u64, u32> = HashMap::new();
         let mut stored_among: Vec<u32> = Vec::new();
         let total = 120;
@@ -169,7 +169,7 @@ fn over_seeds_a_key_keeps_its_order_while_its_stream_grows_and_nothing_is_lost_o
                         } else {
                             server.append(&request)
                         };
-                        // The node that answers may not have heard of all partitions: refusals still tell.
+                        // The responding node may not know of all partitions, but rejections always report them.
                         let heard = if result == Err(Reason::PartitionsChanged) || rng.random_bool(0.5) {
                             server.partitions
                         } else {

@@ -1,4 +1,4 @@
-//! What a publisher does whose stream is deleted and created again.
+//! Tests a publisher whose stream is deleted and recreated.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -7,7 +7,7 @@ use rand::RngExt as _;
 use super::server::Server;
 use super::*;
 
-/// The name is the stream's with that id now.
+/// Builds the response saying that the name now belongs to stream `id`.
 fn is_another(request: &PublishBatchesRequest, id: u64, partitions: u32) -> PublishBatchesResponse {
     let error = ApiError::new(Reason::StreamRecreated, "it was deleted and created again")
         .with("stream_id", id)
@@ -65,7 +65,7 @@ fn what_may_be_in_the_deleted_stream_is_not_stored_in_the_new_one_too() {
     for (_, error) in &outcomes[1..] {
         assert!(matches!(error, Some(PublishError::Abandoned { stored: Stored::Unknown, .. })), "{error:?}");
     }
-    // What comes after it goes on.
+    // Later events go to the new stream.
     let next = bench.push();
     bench.session();
     bench.pass(Duration::ZERO);
@@ -147,7 +147,7 @@ fn a_late_answer_of_a_partition_that_the_new_stream_lacks_says_nothing() {
         bench.core.push(bench.now, &event, place, partition.into()).unwrap();
     }
     let sent = bench.send();
-    // Partition 1 has another leader, and the node says nothing of what it had got before.
+    // Partition 1 gets another leader, and the old one does not respond to its request.
     bench.core.set_targets(bench.now, &[NODE, OTHER], true);
     bench.pass(Duration::from_secs(1));
     bench.core.on_answer(bench.now, is_another(&sent[0], 9, 1));
@@ -160,8 +160,8 @@ fn a_late_answer_of_a_partition_that_the_new_stream_lacks_says_nothing() {
     );
 }
 
-/// Connections break, answers are lost and late, and at some moment the stream is another: each event is in one of both logs at
-/// most, those that are acknowledged are, and their order is kept.
+/// Connections break, responses are lost or late, and the stream is recreated at a random point. Each event is stored
+/// at most once, acknowledged ones exactly once, and in order.
 #[test]
 fn over_seeds_nothing_is_doubled_lost_or_out_of_order() {
     let mut gone_on = 0;
@@ -234,7 +234,7 @@ fn over_seeds_nothing_is_doubled_lost_or_out_of_order() {
                 assert!(ends.insert(event, stored).is_none(), "seed {seed}: two outcomes");
             }
         }
-        // What is still on its way may arrive.
+        // Count how often each event is stored across both streams.
         let mut places: HashMap<u64, usize> = HashMap::new();
         for partition in 0..partitions {
             let all = [old.events(partition), new.events(partition)].concat();

@@ -1,4 +1,4 @@
-//! The publisher's laws over seeds, against servers that keep sequences as Kafka does.
+//! Randomised tests of the publisher's invariants, against a server that checks sequences as Kafka does.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -7,10 +7,11 @@ use rand::RngExt as _;
 use super::server::Server;
 use super::*;
 
-/// What a node answered to a request.
+/// A node's index, a request that it received, and its result.
 type Said = (usize, PublishBatchesRequest, Result<(u64, bool), Reason>);
 
-/// Thousands of schedules: requests and answers are lost with connections, servers are overloaded, answers change places.
+/// Runs thousands of schedules in which connections lose requests and responses, the server is overloaded, and
+/// responses are reordered.
 #[test]
 fn over_seeds_every_event_is_stored_once_and_in_order_and_acknowledged_where_it_is() {
     for seed in 0..3000 {
@@ -64,7 +65,7 @@ fn over_seeds_every_event_is_stored_once_and_in_order_and_acknowledged_where_it_
                     }
                 }
                 10 if connected && rng.random_bool(0.3) => {
-                    // What is on the wire may arrive all the same, late too; its answers never.
+                    // In-flight requests may still reach the server, even late, but their responses are always lost.
                     if rng.random_bool(0.5) {
                         ghosts.append(&mut wire);
                     }
@@ -102,7 +103,7 @@ fn over_seeds_every_event_is_stored_once_and_in_order_and_acknowledged_where_it_
     }
 }
 
-/// The same with leaders that move, nodes that hang and are left, and nodes that were deposed and do not know it.
+/// Runs random schedules on several nodes, with leader changes, hung nodes, and deposed leaders that are unaware of it.
 #[test]
 fn over_seeds_and_nodes_every_event_is_stored_once_and_in_order() {
     for seed in 0..2000 {
@@ -143,10 +144,10 @@ fn over_seeds_and_nodes_every_event_is_stored_once_and_in_order() {
                         let is_leader = leaders[request.partition as usize] == node;
                         let result = match rng.random_range(0..20) {
                             0 => Err(Reason::Overloaded),
-                            // It led once, and knows nothing of what came after.
+                            // A deposed leader has stale sequence state.
                             1 if !is_leader => Err(Reason::OutOfSequence),
                             2..8 if !is_leader => Err(Reason::NotLeader),
-                            // The leader takes it, or the node passes it on to the leader.
+                            // The leader appends the batch, or the node forwards it to the leader.
                             _ => server.append(&request),
                         };
                         answers.push((node, request, result));
@@ -174,7 +175,7 @@ fn over_seeds_and_nodes_every_event_is_stored_once_and_in_order() {
                     if rng.random_bool(0.2) {
                         leaders[rng.random_range(0..partitions as usize)] = node;
                     }
-                    // What the client hears of it is late, and in part wrong.
+                    // The client's view of the leaders is delayed and sometimes wrong.
                     if rng.random_bool(0.5) {
                         let partition = rng.random_range(0..partitions as usize);
                         let right = rng.random_bool(0.7);

@@ -1,5 +1,5 @@
-//! A server as the publisher's laws need one: it keeps sequences as Kafka does, and all its nodes know at once how many partitions there
-//! are.
+//! A fake server for the publisher's tests. It checks sequences as Kafka does, and all its nodes see a new partition
+//! count immediately.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -8,15 +8,15 @@ use meridian_wire::v1::PublishBatchesRequest;
 
 use super::content;
 
-/// The next sequence and the last five batches: (sequence, events, offset).
+/// The next expected sequence, and the last five batches as (sequence, event count, offset).
 type Sequences = (i32, VecDeque<(i32, i32, u64)>);
 
 pub(super) struct Server {
     pub(super) partitions: u32,
-    /// What is stored, in that order: (partition, event).
+    /// The stored events as (partition, event), in append order.
     pub(super) log: Vec<(u32, u64)>,
     ends: HashMap<u32, u64>,
-    /// By (producer, partition), as Kafka's ProducerStateManager has them.
+    /// Sequence state by (producer, partition), as in Kafka's `ProducerStateManager`.
     producers: HashMap<(i64, u32), Sequences>,
 }
 
@@ -25,12 +25,12 @@ impl Server {
         Self { partitions, log: vec![], ends: HashMap::new(), producers: HashMap::new() }
     }
 
-    /// The events of a partition, in order.
+    /// Returns the events of a partition, in order.
     pub(super) fn events(&self, partition: u32) -> Vec<u64> {
         self.log.iter().filter(|(of, _)| *of == partition).map(|(_, event)| *event).collect()
     }
 
-    /// The offset of the first event, and whether it was there already.
+    /// Appends a batch. Returns the offset of its first event, and whether the batch was a duplicate.
     pub(super) fn append(&mut self, request: &PublishBatchesRequest) -> Result<(u64, bool), Reason> {
         let (producer, sequence, numbers) = content(request);
         let (partition, events) = (request.partition, numbers.len() as i32);

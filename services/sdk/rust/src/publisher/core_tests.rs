@@ -1,4 +1,4 @@
-//! The publisher's laws, step by step; over seeds in `seeds`.
+//! Step-by-step tests of the publisher's state machine. The randomised tests are in `seeds`.
 
 #[path = "core_elsewhere.rs"]
 mod elsewhere;
@@ -28,7 +28,7 @@ use super::receipt::Waiters;
 use crate::client::NodeIndex;
 use crate::fault::Fault;
 
-/// The only node, where there is one.
+/// The node used in single-node tests.
 const NODE: NodeIndex = NodeIndex(0);
 const OTHER: NodeIndex = NodeIndex(1);
 
@@ -65,7 +65,7 @@ impl Waiters for Vec<u64> {
     }
 }
 
-/// A core with a clock of its own; waiters are the numbers of events.
+/// A publisher core with a manual clock. Event numbers serve as waiters.
 struct Bench {
     core: Core<Vec<u64>>,
     now: Instant,
@@ -80,7 +80,7 @@ impl Bench {
         Self { core, now, next: 0, sessions: 0 }
     }
 
-    /// Connected, with a session. Every event is a batch of its own.
+    /// Creates a connected harness with a session, in which every event is a batch of its own.
     fn ready() -> Self {
         let mut bench = Self::new(1, 1);
         bench.session();
@@ -123,7 +123,7 @@ impl Bench {
         self.core.on_time(self.now);
     }
 
-    /// (event, its error) in the order in which they were decided.
+    /// Takes the outcomes as (event, error), in the order in which they were decided.
     fn outcomes(&mut self) -> Vec<(u64, Option<PublishError>)> {
         let outcomes = self.core.take_outcomes();
         let flat = |outcome: Outcome<Vec<u64>>| {
@@ -138,7 +138,7 @@ impl Bench {
     }
 }
 
-/// (producer, sequence, events' numbers) of a request.
+/// Returns the producer id, sequence and event numbers of a request.
 fn content(request: &PublishBatchesRequest) -> (i64, i32, Vec<u64>) {
     let records = decode(request.batch.clone(), &Limits::DEFAULT).unwrap();
     let producer = records.info().producer.unwrap();
@@ -184,7 +184,7 @@ fn sends_at_once_while_a_slot_is_free_and_batches_the_rest() {
     }
     assert!(bench.send().is_empty(), "five batches are in flight");
     let first = PublishBatchesRequest { request_id: 1, ..PublishBatchesRequest::default() };
-    // The answer to the first frees a slot, and all that waited goes as one batch.
+    // The first response frees a slot, and all queued events are sent as one batch.
     let mut response = published_of_one(&first);
     response.request_id = 1;
     bench.core.on_answer(bench.now, response);
@@ -251,7 +251,7 @@ fn the_window_spans_five_from_the_oldest_without_an_answer() {
     (0..10).for_each(|_| _ = bench.push());
     let first = bench.send();
     assert_eq!(first.len(), 5);
-    // All but the oldest are answered: were five more sent, the server would forget the oldest.
+    // Acknowledge all but the oldest batch. If five more were sent now, the server would forget the oldest.
     for (offset, request) in first.iter().enumerate().skip(1) {
         bench.ok(request, offset as u64);
     }
@@ -283,7 +283,7 @@ fn a_session_whose_first_batch_was_refused_for_now_has_not_expired() {
     (0..2).for_each(|_| _ = bench.push());
     let requests = bench.send();
     bench.refuse(&requests[0], Reason::Overloaded);
-    // The server has never heard of the producer, and sees a sequence that is not 0.
+    // The server does not know the producer, and sees a non-zero sequence.
     bench.refuse(&requests[1], Reason::ProducerExpired);
     bench.pass(Duration::from_secs(3));
     let again = bench.send();
@@ -314,7 +314,7 @@ fn a_batch_that_fails_takes_all_that_came_after_it_with_it_and_none_before() {
     let mut bench = Bench::ready();
     (0..7).for_each(|_| _ = bench.push());
     let requests = bench.send();
-    // The second is refused before the first is answered: nothing is decided yet.
+    // The second batch is rejected before the first has a response, so there is no outcome yet.
     bench.refuse(&requests[1], Reason::BadBatch);
     assert!(bench.outcomes().is_empty());
     bench.refuse(&requests[2], Reason::OutOfSequence);
@@ -329,7 +329,7 @@ fn a_batch_that_fails_takes_all_that_came_after_it_with_it_and_none_before() {
         };
         assert_eq!(*number, event as u64);
     }
-    // What is sent from now on belongs to a new session, once the old answers are in.
+    // Later events use a new session, and are sent once the old responses have arrived.
     bench.push();
     assert!(bench.core.wants_session());
     bench.session();
@@ -468,7 +468,7 @@ fn events_may_be_as_large_as_the_stream_takes_them() {
     assert_eq!(sent.map(|record| record.event.bytes()).collect::<Vec<_>>(), [5 << 20]);
 }
 
-/// With a second node, connected too.
+/// Creates a ready harness that is also connected to a second node.
 fn two_nodes() -> Bench {
     let mut bench = Bench::ready();
     bench.core.on_connected(bench.now, OTHER);
@@ -529,7 +529,7 @@ fn a_leader_that_hangs_is_asked_about_and_then_left_and_its_late_answers_say_not
     let new = bench.send_to(OTHER);
     assert_eq!(sequences(&new), [0, 1]);
     assert!(bench.core.is_unneeded(NODE), "what was left there would be in the way of what goes there next");
-    // It had stored them after all, or it was deposed before: whatever it says is no answer to what was sent again.
+    // Whether the old leader stored the batches or not, its responses do not apply to the resent requests.
     bench.ok(&old[0], 70);
     bench.refuse(&old[1], Reason::NotLeader);
     assert!(bench.outcomes().is_empty());

@@ -1,4 +1,4 @@
-//! Why an event was not acknowledged.
+//! Errors for events that were not acknowledged.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,7 +137,7 @@ impl PublishError {
         }
     }
 
-    /// What an event hears of it that comes once the publisher has ended.
+    /// Returns the error to report for an event that is submitted after the publisher has stopped.
     pub(super) fn for_another(&self) -> Self {
         match self.clone() {
             Self::Stalled { waited, events, sent, last, .. } => {

@@ -1,4 +1,4 @@
-//! What a caller publishes, and what it gets for it.
+//! The event that an application publishes, and its acknowledgement.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +52,7 @@ impl Event {
         self
     }
 
-    /// That belongs to the trace of whoever sends it, where that is known.
+    /// Adds the caller's current trace context, if there is one.
     pub(super) fn in_current_trace(self) -> Self {
         #[cfg(feature = "opentelemetry")]
         if let Some(trace) = Trace::current() {
@@ -68,7 +68,7 @@ impl Event {
         self
     }
 
-    /// Its bytes, as limits and memory count them.
+    /// Returns the event's size in bytes, as counted for limits and memory accounting.
     pub(super) fn bytes(&self) -> usize {
         let length = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
         let headers: usize = self.headers.iter().map(|h| h.key.len() + length(&h.value)).sum();

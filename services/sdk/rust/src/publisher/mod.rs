@@ -1,4 +1,4 @@
-//! Publishing: [`Publisher`] hands events to the core and lets a task send what the core wants sent.
+//! The [`Publisher`], which queues events in the sans-IO core while background tasks send its requests.
 
 mod core;
 #[cfg(test)]
@@ -39,9 +39,9 @@ use crate::client::Client;
 use crate::shell;
 use crate::{PublisherOptions, SdkError};
 
-/// What an event costs besides its bytes: its delivery, who waits for it, and its part of a batch's header.
+/// Memory charged per event besides its bytes, for its delivery, its waiter and its share of the batch header.
 const EVENT_OVERHEAD: usize = 128;
-/// An event of 1 MiB must fit, with room for the batch that carries it.
+/// Fits an event of 1 MiB and the batch that carries it.
 const LEAST_MEMORY: usize = 4 * 1024 * 1024;
 
 /// An idempotent producer for one stream. Create one with [`Client::publisher`].
@@ -80,20 +80,20 @@ pub enum TrySendError {
 
 pub(super) struct Shared {
     core: Mutex<Core<Promise>>,
-    /// The region that is published to.
+    /// The client of the region currently published to.
     region: watch::Sender<Client>,
-    /// Bytes that may be without an answer.
+    /// One permit per byte that may be unacknowledged.
     memory: Semaphore,
     wake: Wake,
-    /// There may be a session to fetch.
+    /// Signals that a producer session may be needed.
     session: Notify,
-    /// Outcomes were handed out.
+    /// Signals that outcomes were delivered.
     settled: Notify,
     /// The first failure since the last flush.
     failure: Mutex<Option<PublishError>>,
-    /// Somebody names a partition that is not known.
+    /// Signals that an event names an unknown partition, so the partition count must be refreshed.
     unknown: Notify,
-    /// Counts how often the region was asked for such.
+    /// Counts the completed refreshes of the partition count.
     asked: watch::Sender<u64>,
 }
 
@@ -107,7 +107,7 @@ impl Publisher {
         Self::begin(Regions::only(client, stream), Found::new(0, &row), options).await
     }
 
-    /// `found` is the region in use.
+    /// Starts the publisher and its tasks. `stream_info` describes the stream in the initial region.
     async fn begin(regions: Regions, found: Found, options: PublisherOptions) -> Result<Self, PublishError> {
         let (client, stream) = (regions.client().clone(), regions.stream().to_owned());
         let name = client.stream_ref(&stream).await?;
@@ -154,9 +154,9 @@ impl Publisher {
     /// Delays each acknowledgement until the event is on disk in `regions` regions, including the region that it is
     /// published to.
     ///
-    /// If the timeout `within` (at most 30 s) expires first, the event is still acknowledged: it is stored, and
-    /// mirroring continues. [`Ack::regions`] then lists fewer regions, and [`Delivery::missing_regions`] returns the
-    /// shortfall. To wait longer, call [`Client::await_durable`].
+    /// If `timeout` (at most 30 s) expires first, the event is still acknowledged: it is stored, and mirroring
+    /// continues. [`Ack::regions`] then lists fewer regions, and [`Delivery::missing_regions`] returns the shortfall.
+    /// To wait longer, call [`Client::await_durable`].
     #[must_use]
     #[doc(alias("min_regions", "acks"))]
     pub fn in_regions(self, regions: u32, within: Duration) -> Self {
@@ -185,7 +185,7 @@ impl Publisher {
     /// [`PublishError`] if the event exceeds a limit or the publisher has stopped.
     pub async fn send(&self, event: Event) -> Result<Delivery, PublishError> {
         let event = event.in_current_trace();
-        // Who sends without end and never waits lets other tasks go on all the same.
+        // Yield occasionally, so that a caller that never has to wait does not starve other tasks.
         consume_budget().await;
         let partition = event.partition;
         let event = stamped(event);
@@ -197,7 +197,7 @@ impl Publisher {
         let permit = permit.ok_or_else(|| self.shared.ended())?;
         let mut taken = self.take(&event, partition, cost);
         if let Err(PublishError::NoSuchPartition { .. }) = taken {
-            // The stream may have grown while nothing was sent that would have told.
+            // Partitions may have been added while the publisher was idle.
             let mut asked = self.shared.asked.subscribe();
             self.shared.unknown.notify_one();
             let _ = asked.changed().await;
@@ -226,14 +226,14 @@ impl Publisher {
         let taken = self.take(&stamped(event), partition, cost);
         match &taken {
             Ok(_) => permit.forget(),
-            // A later try may find it.
+            // Refresh the partition count, so that a later call may succeed.
             Err(PublishError::NoSuchPartition { .. }) => self.shared.unknown.notify_one(),
             Err(_) => {}
         }
         Ok(taken?)
     }
 
-    /// Takes an event for which there is room.
+    /// Queues an event whose memory is already reserved.
     fn take(
         &self,
         event: &meridian_batch::Event,
@@ -263,7 +263,7 @@ impl Publisher {
             }
             settled.await;
         }
-        // What was decided a moment ago may not have been handed out yet.
+        // The latest outcomes may not have been delivered yet.
         self.shared.settle(shell::now());
         self.shared.failure.lock().take().map_or(Ok(()), Err)
     }
@@ -291,9 +291,9 @@ impl Drop for Publisher {
 }
 
 impl Shared {
-    /// Hands out what the core decided.
+    /// Delivers the core's outcomes to their waiters and releases their memory.
     fn settle(&self, now: Instant) {
-        // Held to the end: who sees no open event and then takes this sees the failure of each.
+        // Hold the lock throughout, so that a flush that sees no pending events also sees all their failures.
         let mut failure = self.failure.lock();
         let (outcomes, failed) = {
             let mut core = self.core.lock();
@@ -319,8 +319,7 @@ impl Shared {
     }
 }
 
-/// What an event takes of the publisher's memory. A large one counts for less than it has: it must not wait for room that
-/// cannot be.
+/// Returns the memory charged for an event. It is capped, so that a large event never waits for more space than exists.
 fn cost(bytes: usize) -> u32 {
     (bytes + EVENT_OVERHEAD).min(LEAST_MEMORY) as u32
 }

@@ -1,5 +1,5 @@
-//! The outgoing half of a connection: as soon as HTTP/2 takes more it asks the core for the next request, and sends the
-//! batch's bytes as they are, without a copy.
+//! The outgoing half of a publish connection. It pulls the next request from the core whenever HTTP/2 accepts more
+//! data, and sends the batch's bytes without copying them.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -19,21 +19,21 @@ use super::wake::ConnectionWaker;
 use crate::client::NodeIndex;
 use crate::shell;
 
-/// `PublishBatchesRequest.batch`.
+/// The protobuf field number of `PublishBatchesRequest.batch`.
 const BATCH: u32 = 4;
 
-/// The body of a call of PublishBatches.
+/// The request body of a `PublishBatches` call.
 pub(super) struct Outgoing {
     shared: Arc<Shared>,
     link: Arc<ConnectionWaker>,
     node: NodeIndex,
     first: Option<PublishBatchesRequest>,
-    /// Of the request of which the head was given.
+    /// The batch of the request whose head was just sent. It is the next frame.
     batch: Option<Bytes>,
 }
 
 impl Outgoing {
-    /// `first` is what was taken from the core for this connection already.
+    /// `first` is a request that was already taken from the core for this connection.
     pub(super) fn new(
         shared: Arc<Shared>,
         link: Arc<ConnectionWaker>,
@@ -55,7 +55,7 @@ impl Outgoing {
             let request = core.next_request(shell::now(), self.node);
             (request, core.failed().is_some())
         };
-        // The task hands out what failed, and minds the time as soon as an answer is waited for.
+        // Wake the connection task so that it reports failures and starts the response timeout.
         if failed || request.is_some() && !self.link.is_watched() {
             self.link.wake_task();
         }
@@ -74,7 +74,7 @@ impl Body for Outgoing {
         if let Some(batch) = self.batch.take() {
             return Poll::Ready(Some(Ok(Frame::data(batch))));
         }
-        // First, so that what comes after the core was asked is not missed.
+        // Register the waker before polling the core, so that no wake-up is missed.
         self.link.outgoing_waits(context.waker());
         if self.link.is_ended() {
             return Poll::Ready(None);
@@ -87,7 +87,7 @@ impl Body for Outgoing {
     }
 }
 
-/// A channel that sends this body in place of the one that the generated client makes, which copies each batch.
+/// A channel that replaces the generated client's request body, which copies each batch, with `body`.
 pub(super) struct WithBody {
     pub(super) channel: Channel,
     pub(super) body: Option<Outgoing>,

@@ -1,7 +1,8 @@
-//! What one partition has to send: an open batch, closed ones, and the window of numbered ones. Pure.
+//! The send queue of one partition: an open batch, closed batches, and a window of sequenced batches. Performs no I/O.
 //!
 //! A batch gets its producer, epoch and sequence when it enters the window, and never changes after that. The window
-//! spans at most [`WINDOW`] batches from the oldest without an answer, which is how far back a server remembers.
+//! spans at most [`MAX_IN_FLIGHT`] batches from the oldest unacknowledged one, because a server remembers only that
+//! many.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -15,28 +16,29 @@ use super::receipt::Waiters;
 use super::spare::Spare;
 use crate::client::NodeIndex;
 
-/// As Kafka's `max.in.flight.requests.per.connection` with idempotence.
+/// The window size in batches. Matches Kafka's `max.in.flight.requests.per.connection` with idempotence.
 pub(super) const WINDOW: usize = 5;
-/// More than a record's varints take, for deciding whether an event still fits.
+/// An upper bound on the bytes of a record's varints, used to decide whether an event fits in a batch.
 const RECORD_OVERHEAD: usize = 40;
 
-/// A producer session, as the server gave it.
+/// A producer session issued by the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Session {
     pub(super) id: ProducerId,
     pub(super) epoch: ProducerEpoch,
-    /// Counts sessions of this publisher, from 1: a partition uses each at most once, as its sequences begin at 0.
+    /// Numbers this publisher's sessions from 1. A partition uses each session at most once, because its sequences
+    /// start at 0.
     pub(super) generation: u64,
 }
 
-/// A batch that has no number yet.
+/// A batch that has no sequence number yet.
 struct Pending<W> {
     builder: BatchBuilder,
     keyed: Keyed,
     waiters: W,
 }
 
-/// Which events of a batch are in its partition for their keys: where each run of those begins, and where it ends.
+/// The events of a batch that were partitioned by key, stored as the alternating start and end indexes of runs.
 #[derive(Debug, Default)]
 pub(super) struct Keyed(Vec<u32>);
 
@@ -58,47 +60,48 @@ impl Keyed {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// To be sent, again or for the first time.
+    /// Waiting to be sent or resent.
     Unsent,
-    /// Sent on this connection; `alone`: nothing before it was open then.
+    /// Sent on the current connection. `was_oldest` is true if all earlier batches were acknowledged at that time.
     Sent { alone: bool },
-    /// Acknowledged, but not the ones before it.
+    /// Acknowledged, while an earlier batch is not.
     Done,
-    /// The stream has grown: neither this nor what follows is stored, nor ever will be under these numbers.
+    /// The partition count increased. Neither this batch nor later ones are stored, and they never will be under these
+    /// sequences.
     Returned,
 }
 
-/// A batch that has its number.
+/// A batch with an assigned sequence number.
 pub(super) struct Numbered<W> {
     pub(super) sequence: Sequence,
     pub(super) events: u32,
     pub(super) bytes: Bytes,
     keyed: Keyed,
-    /// None once it is acknowledged.
+    /// `None` once the batch is acknowledged.
     waiters: Option<W>,
     pub(super) state: State,
-    /// How often it was sent, over all connections.
+    /// The number of times the batch was sent, over all connections.
     pub(super) tries: u32,
-    /// The server will not have it. It fails once none before it is open; nothing after it is sent.
+    /// The server's permanent error. The batch fails once all earlier batches are resolved, and no later batch is sent.
     pub(super) refusal: Option<PublishError>,
 }
 
-/// What to hand to the connection.
+/// A batch that is ready to be written to the connection.
 pub(super) struct ToSend {
     pub(super) sequence: Sequence,
     pub(super) bytes: Bytes,
-    /// Some of its events are in this partition for their keys.
+    /// True if some of the batch's events were partitioned by key.
     pub(super) by_key: bool,
 }
 
-/// A batch that is not stored, and whose events may belong elsewhere.
+/// A batch that is not stored, and whose events may need to be repartitioned.
 pub(super) struct TakenBack<W> {
     pub(super) batch: Bytes,
     pub(super) keyed: Keyed,
     pub(super) waiters: W,
 }
 
-/// Events that will not be sent any more.
+/// A batch whose events will not be sent again.
 pub(super) struct Dropped<W> {
     pub(super) waiters: W,
     pub(super) events: u32,
@@ -110,29 +113,29 @@ pub(super) struct Partition<W> {
     batch_bytes: usize,
     event_bytes: usize,
     session: Option<Session>,
-    /// The last session that was in use here.
+    /// The generation of the last session that this partition used.
     generation: u64,
     next: Sequence,
     pub(super) window: VecDeque<Numbered<W>>,
     closed: VecDeque<Pending<W>>,
     open: Option<Pending<W>>,
-    /// The stream grows: nothing new is sent.
+    /// Set while the stream's partitions change. No new batch is sent.
     held: bool,
-    /// Sent on one connection and not yet answered. Until it is 0 nothing is sent again, nor to another node.
+    /// The number of requests awaiting a response. Until it is 0, nothing is resent or sent to another node.
     pub(super) outstanding: usize,
-    /// The node that its batches go to from now on.
+    /// The node that receives this partition's next batches.
     target: NodeIndex,
-    /// The node at which something is outstanding.
+    /// The node that has the outstanding requests.
     at: Option<NodeIndex>,
-    /// Since when the target is another node than the one at which something is outstanding.
+    /// The time at which `target` began to differ from `in_flight_node`.
     moving_since: Option<Instant>,
-    /// Since when, and how often in a row, a sequence was refused that no batch before it explains.
+    /// The start time and count of consecutive sequence errors that no earlier batch explains.
     doubted: Option<(Instant, u32)>,
-    /// Nothing is sent before this, and before all that is outstanding is answered.
+    /// Sending resumes after this time, once all outstanding requests have a response.
     pause: Option<Instant>,
-    /// The stream is gone that it was sent to: nothing is sent before all that is outstanding is answered.
+    /// Set when the stream was deleted. Nothing is sent until all outstanding requests have a response.
     leaving: bool,
-    /// Refusals since the last acknowledgement, for the backoff.
+    /// The number of rejections since the last acknowledgement, used for the backoff.
     pub(super) refusals: u32,
     last_used: Instant,
 }
@@ -162,7 +165,7 @@ impl<W: Waiters> Partition<W> {
         }
     }
 
-    /// Whether an event would not fit the open batch any more.
+    /// Returns whether `event` would exceed the size limit of the open batch.
     pub(super) fn would_overflow(&self, event: &Event) -> bool {
         let overhead = RECORD_OVERHEAD + 10 * event.headers.len();
         self.open.as_ref().is_some_and(|open| {
@@ -170,7 +173,7 @@ impl<W: Waiters> Partition<W> {
         })
     }
 
-    /// Takes an event.
+    /// Appends an event to the open batch, starting a new batch if it does not fit.
     pub(super) fn push(
         &mut self,
         event: &Event,
@@ -203,29 +206,29 @@ impl<W: Waiters> Partition<W> {
         }
     }
 
-    /// Closes the open batch.
+    /// Closes the open batch, unless it is empty.
     pub(super) fn close(&mut self) {
         self.closed.extend(self.open.take_if(|open| !open.builder.is_empty()));
     }
 
-    /// Whether anything has no number yet.
+    /// Returns whether any batch still needs a sequence number.
     pub(super) fn has_unnumbered(&self) -> bool {
         !self.closed.is_empty() || self.open.as_ref().is_some_and(|open| !open.builder.is_empty())
     }
 
-    /// Whether anything is without an answer.
+    /// Returns whether any batch is queued or unacknowledged.
     pub(super) fn has_work(&self) -> bool {
         !self.window.is_empty() || self.has_unnumbered()
     }
 
-    /// Starts anew with the next batch if nothing was sent for so long that the server may have forgotten the session.
+    /// Drops the session if the partition was idle for so long that the server may have forgotten it.
     pub(super) fn expire_session(&mut self, now: Instant, idle: Duration) {
         if self.window.is_empty() && now.saturating_duration_since(self.last_used) >= idle {
             self.session = None;
         }
     }
 
-    /// Whether there is something to number, and only a session is missing.
+    /// Returns whether a batch is waiting only for a new session.
     pub(super) fn wants_session(&self, current: Option<&Session>) -> bool {
         self.session.is_none()
             && !self.held
@@ -234,8 +237,8 @@ impl<W: Waiters> Partition<W> {
             && current.is_none_or(|session| session.generation <= self.generation)
     }
 
-    /// The first batch to send again. All before it were sent or are done: batches are numbered, rewound and sent in
-    /// order.
+    /// Returns the index of the next batch to send. All earlier batches were sent or acknowledged, because batches are
+    /// sequenced, rewound and sent in order.
     fn first_unsent(&self) -> Option<usize> {
         self.window
             .iter()
@@ -251,41 +254,42 @@ impl<W: Waiters> Partition<W> {
             && (self.session.is_some() || current.is_some_and(|session| session.generation > self.generation))
     }
 
-    /// The node that its batches go to.
+    /// Returns the node that receives this partition's next batches.
     pub(super) fn target(&self) -> NodeIndex {
         self.target
     }
 
-    /// Sends to another node from now on, once nothing is outstanding at the one before.
+    /// Sets the target node. Sending to it starts once no request is outstanding at the previous node.
     pub(super) fn set_target(&mut self, now: Instant, target: NodeIndex) {
         self.target = target;
         let moves = self.at.is_some_and(|at| at != target);
         self.moving_since = if moves { self.moving_since.or(Some(now)) } else { None };
     }
 
-    /// Since when it waits for a node that it has turned away from.
+    /// Returns when the partition began to wait for responses from its previous target.
     pub(super) fn moving_since(&self) -> Option<Instant> {
         self.moving_since
     }
 
-    /// Whether something is outstanding at that node.
+    /// Returns whether requests are outstanding at `node`.
     pub(super) fn is_at(&self, node: NodeIndex) -> bool {
         self.at == Some(node)
     }
 
-    /// A sequence is refused that no batch before it explains: for how long so, and how often.
+    /// Records a sequence error that no earlier batch explains. Returns the duration and count of such consecutive
+    /// errors.
     pub(super) fn doubt(&mut self, now: Instant) -> (Duration, u32) {
         let (since, times) = self.doubted.unwrap_or((now, 0));
         self.doubted = Some((since, times + 1));
         (now.saturating_duration_since(since), times + 1)
     }
 
-    /// Something else was said since.
+    /// Resets the run of sequence errors after a different response.
     pub(super) fn doubts_no_more(&mut self) {
         self.doubted = None;
     }
 
-    /// An answer came.
+    /// Records the response to one outstanding request.
     pub(super) fn answered(&mut self) {
         self.outstanding = self.outstanding.saturating_sub(1);
         if self.outstanding == 0 {
@@ -293,7 +297,7 @@ impl<W: Waiters> Partition<W> {
         }
     }
 
-    /// Whether [`Partition::next_to_send`] has something.
+    /// Returns whether [`Partition::next_to_send`] would return a batch.
     pub(super) fn is_ready(&self, now: Instant, current: Option<&Session>) -> bool {
         if self.leaving || self.at.is_some_and(|at| at != self.target) {
             return false;
@@ -306,18 +310,17 @@ impl<W: Waiters> Partition<W> {
         self.first_unsent().is_some() || self.may_number(current)
     }
 
-    /// Ends a pause that is over.
+    /// Clears the pause if it has elapsed and no request is outstanding.
     pub(super) fn on_time(&mut self, now: Instant) {
         self.pause = self.pause.filter(|pause| self.outstanding > 0 || now < *pause);
     }
 
-    /// When a pause ends that nothing else ends.
+    /// Returns the end of the pause, if only the pause prevents sending.
     pub(super) fn wakes_at(&self) -> Option<Instant> {
         self.pause.filter(|_| self.outstanding == 0 && self.has_work())
     }
 
-    /// The next batch in order: first what must be sent again, then what is new. `None` if there is nothing to send
-    /// now.
+    /// Returns the next batch to send, retries first, or `None` if nothing can be sent now.
     ///
     /// # Errors
     /// [`BatchError`] if a codec fails, with the batch's waiters.
@@ -377,22 +380,23 @@ impl<W: Waiters> Partition<W> {
         self.next = Sequence::ZERO;
     }
 
-    /// The stream that it is sent to is gone.
+    /// Stops sending, because the stream was deleted.
     pub(super) fn leave(&mut self) {
         (self.leaving, self.held) = (true, true);
     }
 
-    /// Whether the stream is gone that it was sent to, and it has not turned to another yet.
+    /// Returns whether the stream was deleted and the partition has not switched to a new one yet.
     pub(super) fn is_leaving(&self) -> bool {
         self.leaving
     }
 
-    /// Whether nothing more can come of a stream that is gone.
+    /// Returns whether the stream was deleted and no request to it is outstanding.
     pub(super) fn has_left(&self) -> bool {
         self.leaving && self.outstanding == 0
     }
 
-    /// Ends the session, and marks what has no answer as stored nowhere. False: some of it may be in the stream that is gone.
+    /// Ends the session and marks unacknowledged batches as not stored. Returns `false` if one of them may be stored in
+    /// the deleted stream.
     pub(super) fn return_all(&mut self) -> bool {
         self.session = None;
         let mut open =
@@ -403,8 +407,10 @@ impl<W: Waiters> Partition<W> {
         })
     }
 
-    /// Another region takes over. Marks as stored nowhere what no try can have stored, and all the rest too if it `repeats`; else it gives
-    /// that up. Nothing may be outstanding.
+    /// Prepares for failover to another region. No request may be outstanding.
+    ///
+    /// Batches that no attempt can have stored are marked as `Returned`. So are the others if `republish` is set;
+    /// otherwise they are given up and returned to the caller.
     pub(super) fn leave_region(&mut self, repeats: bool) -> Vec<Dropped<W>> {
         (self.session, self.pause, self.doubted, self.refusals) = (None, None, None, 0);
         let mut doubtful = Vec::new();
@@ -421,13 +427,13 @@ impl<W: Waiters> Partition<W> {
         doubtful
     }
 
-    /// Sends everything again that is not done, in order, once all that is outstanding is answered and `until` has
-    /// come.
+    /// Schedules unacknowledged batches to be resent in order, after `until` and once all outstanding requests have a
+    /// response.
     pub(super) fn rewind(&mut self, until: Instant) {
         self.pause = Some(self.pause.map_or(until, |pause| pause.max(until)));
     }
 
-    /// The connection is gone, or not waited for any more: every answer that was to come is.
+    /// Marks all in-flight batches as unsent, because the connection was lost or abandoned.
     pub(super) fn disconnected(&mut self) {
         self.outstanding = 0;
         (self.at, self.moving_since) = (None, None);
@@ -438,25 +444,26 @@ impl<W: Waiters> Partition<W> {
         }
     }
 
-    /// Sends nothing new until what was sent is answered, and all else [taken back](Partition::take_back).
+    /// Sends no new batch until the sent ones have a response and the rest are [reclaimed](Partition::reclaim).
     pub(super) fn hold(&mut self) {
         self.held = true;
     }
 
-    /// Whether nothing is under way, and it is known of all that was sent whether it is stored.
+    /// Returns whether no request is outstanding and every sent batch is known to be stored or not stored.
     pub(super) fn is_drained(&self) -> bool {
         self.outstanding == 0
             && self.window.iter().all(|batch| matches!(batch.state, State::Done | State::Returned))
     }
 
-    /// The stream has grown, and a batch is not stored. So nothing is that was sent after it: its numbers do not follow.
+    /// Marks a batch as not stored after a partition increase. Later batches cannot be stored either, because their
+    /// sequences no longer follow.
     pub(super) fn return_from(&mut self, sequence: Sequence) {
         let after = self.window.iter_mut().skip_while(|batch| batch.sequence != sequence);
         after.for_each(|batch| batch.state = State::Returned);
     }
 
-    /// Gives back, in order, all that is not stored, and goes on. Batches that were sent leave their session behind: what is still on
-    /// its way of them finds no place in the log.
+    /// Removes and returns all unstored batches in order, and resumes sending. If any was sequenced, the session ends,
+    /// so that its in-flight requests cannot be appended.
     pub(super) fn take_back(&mut self) -> Vec<TakenBack<W>> {
         self.close();
         (self.leaving, self.held) = (false, false);
@@ -467,16 +474,16 @@ impl<W: Waiters> Partition<W> {
             all.push(TakenBack { batch: bytes, keyed, waiters });
         }
         for Pending { builder, keyed, waiters } in self.closed.drain(..) {
-            // Not compressed: it is taken apart at once.
+            // Skip compression, because the batch is decoded again immediately.
             match builder.with_codec(Codec::None).build() {
                 Ok(batch) => all.push(TakenBack { batch, keyed, waiters }),
-                Err(error) => unreachable!("a batch that is closed has events, and no producer: {error}"),
+                Err(error) => unreachable!("a closed batch is non-empty and has no producer: {error}"),
             }
         }
         all
     }
 
-    /// Marks a batch as refused for good.
+    /// Marks a batch as permanently rejected.
     pub(super) fn refuse(&mut self, sequence: Sequence, error: PublishError) {
         if let Some(batch) = self.window.iter_mut().find(|batch| batch.sequence == sequence) {
             batch.refusal = Some(error);
@@ -499,8 +506,8 @@ impl<W: Waiters> Partition<W> {
         waiters
     }
 
-    /// Gives everything up, in order, and ends the session: the next batch begins another. What is outstanding is
-    /// waited for, so that nothing old can be stored after it.
+    /// Removes and returns all batches in order, and ends the session. The next batch starts a new session and waits
+    /// for outstanding requests, so that no old batch can be stored after it.
     pub(super) fn drop_all(&mut self, now: Instant) -> Vec<Dropped<W>> {
         self.close();
         self.session = None;
@@ -518,7 +525,7 @@ impl<W: Waiters> Partition<W> {
     }
 }
 
-/// What is known of a batch that was sent so often and never acknowledged.
+/// Returns whether an unacknowledged batch may be stored, given how often it was sent.
 pub(super) const fn stored_after(tries: u32) -> Stored {
     if tries == 0 { Stored::No } else { Stored::Unknown }
 }

@@ -1,5 +1,5 @@
-//! What the events of one batch share: their outcome, and who waits for it. So an event costs no allocation, and an
-//! acknowledged batch is one write, however many events it has.
+//! The outcome and wakers shared by the events of one batch. Sharing them means that an event needs no allocation, and
+//! acknowledging a batch is a single write.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,28 +14,28 @@ use super::error::PublishError;
 use super::event::Ack;
 use crate::shell;
 
-/// Those who wait for the events of one batch, in the order of the events.
+/// The waiters for the events of one batch, in event order.
 pub(super) trait Waiters: Default {
-    /// What is known of an event.
+    /// The data tracked for each event.
     type One;
-    /// What its publisher gets for it.
+    /// The handle that the caller receives for each event.
     type Ticket;
 
-    /// One event more.
+    /// Registers one more event and returns its ticket.
     fn add(&mut self, one: Self::One) -> Self::Ticket;
 
-    /// What is known of each event, for others to wait in their place.
+    /// Returns an entry for each event, to register the events with other batches.
     fn ones(&self, now: Instant) -> Vec<Self::One>;
 
-    /// The events are in other batches now: each is waited for where its ticket says.
+    /// Redirects each event's waiter to its ticket in the batch that the event moved to.
     fn moved(self, to: Vec<Self::Ticket>);
 }
 
-/// An event that was taken.
+/// An event that the publisher has accepted.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Taken {
     pub(super) at: Instant,
-    /// Its part of the publisher's memory.
+    /// The event's share of the publisher's memory limit, in bytes.
     pub(super) cost: usize,
 }
 
@@ -48,28 +48,28 @@ struct Outcome {
 #[derive(Debug)]
 enum Settled {
     Here(Outcome),
-    /// By the receipts of other batches.
+    /// The events moved to other batches, whose receipts hold their outcomes.
     Elsewhere(Vec<Delivery>),
 }
 
 #[derive(Debug, Default)]
 struct Receipt {
     settled: OnceLock<Settled>,
-    /// Each delivery that was polled has one place.
+    /// One slot for each delivery that was polled.
     wakers: Mutex<Vec<Waker>>,
 }
 
 impl Receipt {
     fn settle(&self, settled: Settled) {
         if self.settled.set(settled).is_ok() {
-            // Who comes for a place from now on sees the outcome.
+            // A delivery that locks `wakers` after this point sees the outcome instead of registering.
             let wakers = std::mem::take(&mut *self.wakers.lock());
             wakers.into_iter().for_each(Waker::wake);
         }
     }
 }
 
-/// The publisher's end of a receipt. Dropped, it says that the publisher was closed.
+/// The publisher's side of a receipt. Dropping it unsettled fails the events with `PublishError::Closed`.
 #[derive(Debug, Default)]
 pub(super) struct Promise {
     receipt: Arc<Receipt>,
@@ -78,7 +78,7 @@ pub(super) struct Promise {
 }
 
 impl Promise {
-    /// Says what became of the events, and gives the memory that they took.
+    /// Sets the outcome of the events, and returns the bytes of memory to release.
     pub(super) fn settle(self, at: Instant, result: Result<Place, PublishError>) -> usize {
         self.receipt.settle(Settled::Here(Outcome { at, result }));
         self.cost
@@ -98,7 +98,7 @@ impl Waiters for Promise {
 
     fn ones(&self, now: Instant) -> Vec<Taken> {
         let events = self.events.max(1) as usize;
-        // Whoever has the first gives back what the parts leave.
+        // The first event takes the remainder of the division.
         let cost = |index| self.cost / events + if index == 0 { self.cost % events } else { 0 };
         (0..self.events).map(|index| Taken { at: now, cost: cost(index) }).collect()
     }
@@ -122,9 +122,9 @@ impl Drop for Promise {
 pub struct Delivery {
     receipt: Arc<Receipt>,
     taken: Instant,
-    /// Which event of the batch it is.
+    /// The event's index in its batch.
     index: u32,
-    /// Where its waker is, once it was polled.
+    /// The index of this delivery's waker in the receipt, once it has been polled.
     place: Option<u32>,
 }
 
@@ -138,7 +138,7 @@ impl Future for Delivery {
                 return Poll::Ready(ack);
             }
             let mut wakers = this.receipt.wakers.lock();
-            // Once it is settled no waker is looked for any more.
+            // Check again under the lock, because a waker registered after settling is never woken.
             if this.receipt.settled.get().is_some() {
                 continue;
             }
@@ -176,7 +176,7 @@ impl Delivery {
         }
     }
 
-    /// What became of it, where that is known; it is followed from batch to batch.
+    /// Returns the event's outcome if it is known, following redirects to other batches.
     fn outcome(&mut self) -> Option<Result<Ack, PublishError>> {
         loop {
             let (receipt, index) = match self.receipt.settled.get()? {
@@ -242,7 +242,8 @@ mod tests {
     fn each_event_learns_its_place_and_each_that_waits_is_woken_once() {
         let (promise, mut deliveries, at) = promise(4);
         let counts: Vec<Arc<Count>> = (0..4).map(|_| Arc::default()).collect();
-        // The first is polled by two tasks in turn, the second twice, the third never before the outcome, the last dropped.
+        // The first delivery is polled by two tasks in turn, the second twice, and the third only after settling. The
+        // last is dropped.
         let early = Arc::new(Count::default());
         assert!(poll(&mut deliveries[0], &early).is_pending());
         assert!(poll(&mut deliveries[0], &counts[0]).is_pending());
@@ -254,7 +255,7 @@ mod tests {
         let woken = |count: &Arc<Count>| count.0.load(Ordering::Relaxed);
         assert_eq!((woken(&early), woken(&counts[0]), woken(&counts[1])), (0, 1, 1));
         for (index, delivery) in deliveries.iter_mut().enumerate() {
-            let Poll::Ready(Ok(ack)) = poll(delivery, &counts[2]) else { panic!("there is an outcome") };
+            let Poll::Ready(Ok(ack)) = poll(delivery, &counts[2]) else { panic!("the delivery should be acknowledged") };
             assert_eq!((ack.offset, ack.latency), (Offset(10 + index as u64), Duration::from_millis(7)));
         }
         assert_eq!((woken(&counts[2]), deliveries[2].missing_regions()), (0, 1));
@@ -303,7 +304,7 @@ mod tests {
         assert_eq!((deliveries[0].missing_regions(), deliveries[1].missing_regions()), (1, 0));
         let mut outcome = |index: usize| match poll(&mut deliveries[index], &counts[index]) {
             Poll::Ready(result) => result.map(|ack| (ack.offset, ack.latency)),
-            Poll::Pending => panic!("there is an outcome"),
+            Poll::Pending => panic!("the delivery should be ready"),
         };
         assert_eq!(outcome(0), Ok((Offset(11), Duration::from_secs(2))), "it is as old as it was");
         assert_eq!(outcome(1), Err(PublishError::Closed));

@@ -1,4 +1,4 @@
-//! In which region a publisher publishes, and where it goes on when that one does not answer.
+//! Tracks the region that a publisher uses, and selects another one when it is unreachable.
 
 use std::time::{Duration, Instant};
 
@@ -12,9 +12,9 @@ use super::{PublishError, Publisher};
 use crate::client::Client;
 use crate::{PublisherOptions, SdkError};
 
-/// How long a region may take to say that it is there.
+/// The time that a region has to respond to a probe.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// Between two looks for a region that answers.
+/// The delay after a probe that found no reachable region.
 const LOOK_GAP: Duration = Duration::from_secs(1);
 
 /// Options for publisher failover to other regions. See [`Client::failover_publisher`].
@@ -87,17 +87,17 @@ impl Client {
     }
 }
 
-/// The regions that a publisher may publish in, the nearest first.
+/// The regions that a publisher can use, nearest first.
 pub(super) struct Regions {
     stream: String,
     clients: Vec<Client>,
-    /// The one in use.
+    /// The index in `clients` of the region in use.
     at: usize,
     patience: Duration,
     repeats: bool,
 }
 
-/// A region that answers, and what it says of the stream.
+/// A reachable region, and the stream's metadata in that region.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Found {
     region: usize,
@@ -107,7 +107,7 @@ pub(super) struct Found {
 }
 
 impl Found {
-    /// In the region of this place among all.
+    /// `region` is the region's index in `Regions::clients`.
     pub(super) fn new(region: usize, row: &v1::Stream) -> Self {
         let partitions = row.settings.as_ref().map_or(0, |settings| settings.partitions);
         let event_bytes = row.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
@@ -115,16 +115,16 @@ impl Found {
     }
 }
 
-/// What came of looking for another region.
+/// The result of probing for a region to fail over to.
 pub(super) enum Looked {
-    /// The one in use is there.
+    /// The region in use responded.
     Here,
     There(Found),
     Nowhere,
 }
 
 impl Regions {
-    /// A region without another to go to.
+    /// Creates a set of one region, without failover.
     pub(super) fn only(client: Client, stream: &str) -> Self {
         Self {
             stream: stream.to_owned(),
@@ -135,7 +135,7 @@ impl Regions {
         }
     }
 
-    /// The region in use.
+    /// Returns the client of the region in use.
     pub(super) fn client(&self) -> &Client {
         &self.clients[self.at]
     }
@@ -144,22 +144,24 @@ impl Regions {
         &self.stream
     }
 
-    /// Whether another region gets what may be stored in the one before.
+    /// Returns whether events that the previous region may have stored are republished after a failover.
     pub(super) fn repeats(&self) -> bool {
         self.repeats
     }
 
-    /// When a region that has stored nothing since then is not waited for any more; none: there is no other.
+    /// Returns when to fail over from a region that has stored nothing after `since`, or `None` if there is no other
+    /// region.
     pub(super) fn patient_until(&self, since: Instant) -> Option<Instant> {
         since.checked_add(self.patience).filter(|_| self.clients.len() > 1)
     }
 
-    /// Takes another region into use.
+    /// Makes `target` the region in use.
     pub(super) fn turn_to(&mut self, found: Found) {
         self.at = found.region;
     }
 
-    /// Looks for another region that answers; `may_be_here`: unless the one in use does.
+    /// Probes for another reachable region. If `include_current` is set, the region in use is probed too and takes
+    /// precedence.
     pub(super) fn look(&self, may_be_here: bool) -> BoxFuture<'static, Looked> {
         let (here, stream) = (self.client().clone(), self.stream.clone());
         let others: Vec<(usize, Client)> =
@@ -181,7 +183,7 @@ impl Regions {
         look.boxed()
     }
 
-    /// The nearest region that answers.
+    /// Returns the nearest reachable region.
     async fn first(&self) -> Result<Found, SdkError> {
         let begun = tokio::time::Instant::now();
         let mut last = None;
@@ -204,7 +206,7 @@ async fn in_time<T>(answer: impl Future<Output = Result<T, SdkError>>) -> Option
     tokio::time::timeout(ANSWER_WITHIN, answer).await.ok()?.ok()
 }
 
-/// The first of these that answers, once it has said who leads there.
+/// Returns the first reachable region in `others`, after its partition leaders are known.
 async fn first_of(others: &[(usize, Client)], stream: &str) -> Option<Found> {
     for (region, client) in others {
         let Some(row) = in_time(client.admin().get_stream_to("publish", stream)).await else { continue };

@@ -1,35 +1,35 @@
-//! The memory of batches that are done, for the next ones. Given back and asked for anew it would be cleared by the kernel page
-//! by page each time, which costs more than filling it.
+//! Reuses the buffers of acknowledged batches. The kernel zeroes freshly allocated memory page by page, which costs
+//! more than filling it.
 
 use bytes::Bytes;
 
-/// No more than this is kept, in bytes: acknowledgements come about as often as batches are begun.
+/// The pool's size limit. It can be small, because batches are acknowledged about as often as they are started.
 const MOST: usize = 2 * 1024 * 1024;
 
-/// Buffers with room for a batch.
+/// A pool of buffers that each have capacity for one batch.
 pub(super) struct Spare {
     buffers: Vec<Vec<u8>>,
     bytes: usize,
 }
 
 impl Spare {
-    /// Of batches of so many bytes; none is larger than a server takes.
+    /// Creates a pool for batches of `bytes` bytes, capped at the server's batch size limit.
     pub(super) fn new(bytes: usize) -> Self {
         Self { buffers: Vec::new(), bytes: bytes.min(meridian_types::limits::BATCH_BYTES) }
     }
 
-    /// A batch that grows to this gets one, and so the room for the rest at once: what is in it already is moved once, and no batch takes more than
-    /// eight times what is in it.
+    /// Returns the size at which a batch moves into a pooled buffer. Its content is thus copied only once, and no batch
+    /// occupies more than eight times its size.
     pub(super) fn from(&self) -> usize {
         self.bytes / 8
     }
 
-    /// One with nothing in it.
+    /// Returns an empty buffer, allocating one if the pool has none.
     pub(super) fn take(&mut self) -> Vec<u8> {
         self.buffers.pop().unwrap_or_else(|| Vec::with_capacity(self.bytes))
     }
 
-    /// Keeps a batch's memory, if it is of the right size and nobody else holds it.
+    /// Returns a batch's buffer to the pool, if it has the right size and is not shared.
     pub(super) fn give(&mut self, batch: Bytes) {
         let is_enough = (self.buffers.len() + 1) * self.bytes > MOST;
         if is_enough || batch.len() < self.bytes / 2 || !batch.is_unique() {

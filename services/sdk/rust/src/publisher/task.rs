@@ -1,4 +1,4 @@
-//! The tasks that do what the publisher's core wants done.
+//! The publisher's background tasks, which perform the I/O for its core.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -23,10 +23,10 @@ use crate::client::{Client, NodeIndex, events_over};
 use crate::fault::{self, Fault};
 use crate::shell::{self, end_of};
 
-/// Between two questions how many partitions there are.
+/// The minimum time between two requests for the partition count.
 const LOOK_GAP: Duration = Duration::from_millis(100);
 
-/// Does a task's work in the region that is published to, and begins anew whenever that is another.
+/// Runs `work` with the current region's client, and restarts it after each failover.
 pub(super) async fn in_each_region<F: Future<Output = ()>>(
     shared: Arc<Shared>,
     work: impl Fn(Arc<Shared>, Client) -> F,
@@ -41,7 +41,7 @@ pub(super) async fn in_each_region<F: Future<Output = ()>>(
     }
 }
 
-/// Fetches a session whenever the core lacks one.
+/// Fetches a producer session whenever the core needs one.
 pub(super) async fn fetch_sessions(shared: Arc<Shared>, client: Client) {
     let mut backoff = client.backoff();
     loop {
@@ -82,7 +82,7 @@ pub(super) async fn fetch_sessions(shared: Arc<Shared>, client: Client) {
     }
 }
 
-/// Asks how many partitions the stream has whenever somebody names one that is not known.
+/// Refreshes the stream's partition count whenever an event names an unknown partition.
 pub(super) async fn look_for_partitions(shared: Arc<Shared>, client: Client, stream: String) {
     loop {
         shared.unknown.notified().await;
@@ -99,43 +99,43 @@ pub(super) async fn look_for_partitions(shared: Arc<Shared>, client: Client, str
     }
 }
 
-/// Why a connection ended.
+/// The reason why a connection closed.
 enum End {
-    /// Nothing goes there any more.
+    /// No partition is sent to the node any more.
     Unneeded,
-    /// The publisher has ended.
+    /// The publisher has stopped.
     Over,
-    /// It broke; without a fault the server ended it, as it does when it stops.
+    /// The connection failed. `None` if the server closed it cleanly, as it does at shutdown.
     Broke(Option<Fault>),
 }
 
-/// A connection that ended: to which node, and whether it ever answered.
+/// The result of a connection task: its node, whether the node ever responded, and why it closed.
 struct Ended {
     node: NodeIndex,
     answered: bool,
     end: End,
 }
 
-/// When a node that broke off is tried again.
+/// The reconnect backoff of a node whose connection failed.
 struct Pause {
     backoff: Backoff,
     until: Instant,
 }
 
-/// Sends what there is, in one region after the other, until the publisher ends.
+/// Sends batches until the publisher stops, failing over between regions as needed.
 pub(super) async fn send_batches(shared: Arc<Shared>, mut regions: Regions) {
     loop {
         let mut links = JoinSet::new();
         let Some(found) = send_in_region(&shared, &regions, &mut links).await else { return };
-        // From here on nobody takes anything from the core for the region before.
+        // After this, no connection to the previous region takes requests from the core.
         links.shutdown().await;
         regions.turn_to(found);
         shared.turn_to(&regions, found);
     }
 }
 
-/// Sends each partition to its leader, and keeps connections to those while there is something to send. Gives the region that takes over; none: the
-/// publisher has ended.
+/// Sends each partition's batches to its leader, keeping connections open while there is work. Returns the region to
+/// fail over to, or `None` if the publisher has stopped.
 async fn send_in_region(
     shared: &Arc<Shared>,
     regions: &Regions,
@@ -169,7 +169,7 @@ async fn send_in_region(
                 let is_out = shared.core.lock().is_out_of_service();
                 looking = Some(regions.look(!is_out));
             } else {
-                // Also where nothing is open: whoever sends the next event need not wake this task.
+                // Set the timer even if nothing is pending, so that sending the next event need not wake this task.
                 let since = shared.core.lock().unserved_since().unwrap_or(now);
                 look_again = look_again.into_iter().chain(regions.patient_until(since)).min();
             }
@@ -199,7 +199,7 @@ async fn send_in_region(
             }
             looked = end_of(&mut looking) => match looked {
                 Looked::Here => shared.core.lock().wait_anew(shell::now()),
-                // Unless the region has done something meanwhile.
+                // Fail over only if the current region made no progress during the probe.
                 Looked::There(found) if shared.is_region_lost(regions, shell::now()) => return Some(found),
                 Looked::There(_) | Looked::Nowhere => {}
             },
@@ -211,16 +211,16 @@ async fn send_in_region(
     }
 }
 
-/// Sends and takes answers until the connection ends.
+/// Sends requests and applies responses until the connection closes.
 async fn one_connection(
     shared: Arc<Shared>,
     client: Client,
     node: NodeIndex,
     link: Arc<ConnectionWaker>,
 ) -> Ended {
-    // Before the core is told that the connection is gone.
+    // Marks the connection as closed before the core is notified.
     let _end = EndOnDrop(Arc::clone(&link));
-    // Taken before there is a connection: one that does not come up is silence too.
+    // Take the first request before connecting, so that the response timeout also covers a hung connect.
     let first = shared.core.lock().next_request(shell::now(), node);
     let body = Some(Outgoing::new(Arc::clone(&shared), Arc::clone(&link), node, first));
     let channel = client.dedicated(node);
@@ -239,7 +239,7 @@ async fn one_connection(
         }
         let now = shell::now();
         if !timer.is_set_by(now + PROBE) {
-            // Before the core is asked, so that whoever sends meanwhile wakes this task.
+            // Clear the flag before querying the core, so that a concurrent send wakes this task.
             link.set_watched(false);
         }
         let (can_send, silent, look_at, unneeded) = {
@@ -288,7 +288,7 @@ async fn until(at: Option<Instant>) {
     }
 }
 
-/// Takes an answer, and all that have come with it.
+/// Applies `first` and all other responses that have already arrived.
 fn take_answers(
     shared: &Shared,
     first: Option<Result<PublishBatchesResponse, Status>>,
@@ -314,7 +314,7 @@ fn final_error(fault: Fault, client: &Client) -> PublishError {
 }
 
 impl Shared {
-    /// Takes a connection's end: what ends the publisher with it, if anything.
+    /// Handles a closed connection. Returns an error if the publisher must stop.
     fn on_ended(
         &self,
         client: &Client,
@@ -352,13 +352,13 @@ impl Shared {
         None
     }
 
-    /// Whether another region is to take over, if there is one.
+    /// Returns whether the failover timeout has expired. Always `false` if there is no other region.
     fn is_region_lost(&self, regions: &Regions, now: Instant) -> bool {
         let since = self.core.lock().unserved_since();
         since.and_then(|since| regions.patient_until(since)).is_some_and(|until| until <= now)
     }
 
-    /// Goes on in another region. No connection to the one before may be left.
+    /// Continues in another region. All connections to the previous region must be closed.
     fn turn_to(&self, regions: &Regions, found: Found) {
         let (now, client) = (shell::now(), regions.client());
         tracing::warn!(
@@ -374,11 +374,12 @@ impl Shared {
         }
         self.settle(now);
         self.region.send_replace(client.clone());
-        // Who waits to hear of partitions hears of them here.
+        // Callers that wait for the partition count get it from the new region.
         self.unknown.notify_one();
     }
 
-    /// Lets the core see the time, hands out outcomes, wakes whom they concern. True: the publisher has ended.
+    /// Advances the core's clock, delivers outcomes and wakes the affected tasks. Returns `true` if the publisher has
+    /// stopped.
     fn tick(&self) -> bool {
         let now = shell::now();
         let (failed, wants_session, news) = {
@@ -396,7 +397,7 @@ impl Shared {
         failed
     }
 
-    /// Until the core wants to see the time.
+    /// Sleeps until the core's next deadline.
     async fn until_wake(&self) {
         let wake = self.core.lock().wakes_at();
         until(wake).await;

@@ -1,4 +1,4 @@
-//! A timer that is set anew as seldom as can be: deadlines that move away with every answer would be work for each.
+//! A timer that is reset as rarely as possible, because deadlines move with every response and each reset has a cost.
 
 use std::future::pending;
 use std::pin::Pin;
@@ -8,25 +8,25 @@ use tokio::time::{Sleep, sleep_until};
 
 use crate::shell;
 
-/// Fires at the earliest deadline that it was given since it fired last; whoever asks it looks at what is due, and gives it
-/// the next one.
+/// Fires at the earliest deadline scheduled since it last fired. The caller then checks what is due and schedules the
+/// next deadline.
 pub(super) struct Timer {
     sleep: Pin<Box<Sleep>>,
     at: Option<Instant>,
 }
 
 impl Timer {
-    /// One that never fires.
+    /// Creates a timer with no deadline.
     pub(super) fn new() -> Self {
         Self { sleep: Box::pin(sleep_until(shell::now().into())), at: None }
     }
 
-    /// Whether it will fire by then.
+    /// Returns whether the timer fires at or before `time`.
     pub(super) fn is_set_by(&self, by: Instant) -> bool {
         self.at.is_some_and(|at| at <= by)
     }
 
-    /// Fires then, or earlier if it was to.
+    /// Schedules the timer for `deadline`, unless it is set to fire earlier.
     pub(super) fn look_at(&mut self, deadline: Option<Instant>) {
         if let Some(deadline) = deadline
             && self.at.is_none_or(|at| deadline < at)
@@ -36,7 +36,7 @@ impl Timer {
         }
     }
 
-    /// Until it fires.
+    /// Waits until the timer fires.
     pub(super) async fn fired(&mut self) {
         if self.at.is_none() {
             return pending().await;

@@ -1,5 +1,5 @@
-//! Who is woken when there is something to do: the connection that it concerns, and else the task that opens connections. A
-//! wake that nobody waits for is kept until somebody does.
+//! Wakes the publisher's tasks when there is work: the affected connection if it exists, otherwise the task that opens
+//! connections. A wake-up is remembered until a task waits for it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,36 +12,35 @@ use tokio::sync::Notify;
 
 use crate::client::NodeIndex;
 
-/// A connection: a task that takes answers and watches the time, and an outgoing half that takes requests from the core
-/// by itself, so that no event waits for that task.
+/// Wakes the two halves of a connection. The task applies responses and checks timeouts. The outgoing half pulls
+/// requests from the core directly, so that no event waits for the task.
 #[derive(Default)]
 pub(super) struct ConnectionWaker {
     task: Notify,
     outgoing: AtomicWaker,
-    /// The outgoing half has begun: until then the task takes what is to be sent first.
+    /// Set once the outgoing half has started. Until then, the task takes the first request.
     flows: AtomicBool,
-    /// The task will look at the time by itself, soon enough for what is sent now.
+    /// Set if the task's timer fires early enough to cover a request that is sent now.
     watched: AtomicBool,
     ended: AtomicBool,
 }
 
 impl ConnectionWaker {
-    /// Until the connection's task is woken.
+    /// Waits until the connection's task is woken.
     pub(super) async fn woken(&self) {
         self.task.notified().await;
     }
 
-    /// Wakes the connection's task.
     pub(super) fn wake_task(&self) {
         self.task.notify_one();
     }
 
-    /// There may be something to send.
+    /// Wakes the outgoing half to check for a request to send.
     pub(super) fn wake_outgoing(&self) {
         self.outgoing.wake();
     }
 
-    /// Whom to wake when there is more to send.
+    /// Registers the waker of the outgoing half, and marks that half as started.
     pub(super) fn outgoing_waits(&self, waker: &Waker) {
         self.outgoing.register(waker);
         self.flows.store(true, Ordering::SeqCst);
@@ -51,7 +50,7 @@ impl ConnectionWaker {
         self.flows.load(Ordering::SeqCst)
     }
 
-    /// Says whether the task will look at the time by itself.
+    /// Records whether the task's timer covers a request that is sent now.
     pub(super) fn set_watched(&self, watched: bool) {
         self.watched.store(watched, Ordering::SeqCst);
     }
@@ -60,16 +59,16 @@ impl ConnectionWaker {
         self.watched.load(Ordering::SeqCst)
     }
 
-    /// Nothing more is to be taken for it. To be said before the core hears that the connection is gone: what is taken
-    /// after that would count for the next one.
+    /// Stops the outgoing half from taking requests. Call this before notifying the core of the disconnect, or a
+    /// request taken afterwards would count towards the next connection.
     pub(super) fn end(&self) {
         self.ended.store(true, Ordering::SeqCst);
         self.outgoing.wake();
     }
 
-    /// Ends it, and says whether anything can have been sent over it.
+    /// Ends the connection, and returns whether anything may have been sent on it.
     fn close(&self) -> bool {
-        // In this order: what begins to send after this sees the end first.
+        // The order matters: an outgoing half that starts after this sees that the connection has ended.
         self.end();
         self.flows()
     }
@@ -86,7 +85,8 @@ impl ConnectionWaker {
     }
 }
 
-/// Ends a link, also if its task is aborted: a body that nobody ends keeps its connection, and that the body.
+/// Ends a connection even if its task is aborted. Otherwise the request body and the connection would keep each other
+/// alive.
 pub(super) struct EndOnDrop(pub(super) Arc<ConnectionWaker>);
 
 impl Drop for EndOnDrop {
@@ -95,7 +95,7 @@ impl Drop for EndOnDrop {
     }
 }
 
-/// The tasks of a publisher.
+/// The wakers of a publisher's tasks.
 #[derive(Default)]
 pub(super) struct Wake {
     opener: Notify,
@@ -103,31 +103,33 @@ pub(super) struct Wake {
 }
 
 impl Wake {
-    /// Until the task that opens connections is woken.
+    /// Waits until the task that opens connections is woken.
     pub(super) async fn opener(&self) {
         self.opener.notified().await;
     }
 
-    /// A connection that begins now.
+    /// Registers a new connection to `node`.
     pub(super) fn begin(&self, node: NodeIndex) -> Arc<ConnectionWaker> {
         let link = Arc::new(ConnectionWaker::default());
         self.links.write().insert(node, Arc::clone(&link));
         link
     }
 
-    /// That connection is no more. False: it never came up, and nothing was sent over it.
+    /// Ends and removes the connection to `node`. Returns `false` if it was never established, so nothing was sent on
+    /// it.
     pub(super) fn end(&self, node: NodeIndex) -> bool {
         let link = self.links.write().remove(&node);
         link.is_none_or(|link| link.close())
     }
 
-    /// No connection is left. Gives those that never came up.
+    /// Ends and removes all connections. Returns the nodes whose connections were never established.
     pub(super) fn end_all(&self) -> Vec<NodeIndex> {
         let links = std::mem::take(&mut *self.links.write());
         links.into_iter().filter(|(_, link)| !link.close()).map(|(node, _)| node).collect()
     }
 
-    /// There is something to send to that node; `waits`: not yet, and its task must see to that.
+    /// Signals that there is a batch for `node`. If `is_delayed`, the batch cannot be sent yet, so the connection's
+    /// task is woken to schedule it.
     pub(super) fn one(&self, node: NodeIndex, waits: bool) {
         match self.links.read().get(&node) {
             Some(link) => link.wake(waits),
@@ -135,7 +137,7 @@ impl Wake {
         }
     }
 
-    /// There is something that may concern anyone.
+    /// Wakes every task.
     pub(super) fn all(&self) {
         self.opener.notify_one();
         for link in self.links.read().values() {

@@ -1,4 +1,4 @@
-//! In how many regions events are to be before they are acknowledged.
+//! The number of regions that must store an event before it is acknowledged.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,10 +12,10 @@ use super::event::Ack;
 use crate::SdkError;
 use crate::client::{Client, events};
 
-/// What a publisher asks for.
+/// The number of regions that a publisher requires, and how long it waits for them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Wanted {
-    /// 0: none but its own.
+    /// 0 means only the local region.
     regions: u32,
     within: Duration,
 }
@@ -30,7 +30,7 @@ impl Wanted {
         Durability { level: level.into(), regions: self.regions }
     }
 
-    /// As requests have it: 0 is the node's own.
+    /// Returns the request's `deadline_ms` field. 0 selects the node's default.
     pub(crate) fn deadline_ms(self) -> u64 {
         if self.regions == 0 { 0 } else { millis(self.within) }
     }
@@ -64,11 +64,11 @@ impl Client {
         };
         let begun = Instant::now();
         loop {
-            // A call is given up after a while, also one that only waits.
+            // Limit each wait, because the client also times out calls that are only waiting.
             let wait = within.saturating_sub(begun.elapsed()).min(self.options().retry_for / 2);
             let is_again = AtomicBool::new(false);
             let ask = |channel| {
-                // After a failure an answer is worth more than waiting on.
+                // After a failure, request an immediate response instead of waiting again.
                 let wait = if is_again.swap(true, Ordering::Relaxed) { Duration::ZERO } else { wait };
                 let request = AwaitDurableRequest { deadline_ms: millis(wait), ..request.clone() };
                 async move { events(channel).await_durable(request).await }

@@ -1,8 +1,7 @@
-//! What a worker receives, extends and settles next. Pure.
+//! A pure state machine that decides what a queue worker receives, extends and settles next.
 //!
-//! Flows in: leased events, how their functions ended, answers, the time. Flows out: calls to make, functions to begin and to end.
-//! Laws: no more functions run than may. An event's lease is extended until its function ends, or has had its time; then it is settled, and
-//! no call waits for others to join it. After a stop no function begins.
+//! The number of running handlers never exceeds the concurrency limit. A lease is extended until its handler finishes
+//! or times out. The event is then settled without waiting to fill a batch. No handler starts after a stop.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -11,72 +10,72 @@ use bytes::Bytes;
 use meridian_wire::v1::settlement::Outcome;
 use meridian_wire::v1::{GiveBack, Settlement};
 
-/// What a call takes at most.
+/// The maximum number of events or settlements in one call.
 const MOST: usize = 1000;
-/// What a lease may be extended by. What is left of one of a second, as it comes, is a little less.
+/// The shortest allowed lease extension. A one-second lease has slightly less than that left when it arrives.
 const SHORTEST_LEASE: Duration = Duration::from_secs(1);
 const LONGEST_LEASE: Duration = Duration::from_secs(12 * 3600);
-/// Before another try of what no node did.
+/// The delay before retrying a call that failed on every node.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// After a stop, events that are on their way are waited for so long, to be given back.
+/// How long to wait after a stop for an in-flight receive, so that its events can be returned to the queue.
 const UNDER_WAY: Duration = Duration::from_millis(500);
-/// A time that can be added to now, whatever is set.
+/// Caps configured durations, so that adding them to an `Instant` cannot overflow.
 const FOREVER: Duration = Duration::from_secs(100 * 365 * 86_400);
-/// When nothing is due.
+/// The sleep time when no deadline is pending.
 const IDLE: Duration = Duration::from_secs(3600);
 
-/// What a worker goes by.
+/// The limits that a worker observes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rules {
-    /// How many functions run at a time.
+    /// The maximum number of concurrent handlers.
     pub(super) concurrency: usize,
-    /// How many more events it may have.
+    /// The number of events that can be leased in addition to those being handled.
     pub(super) prefetch: usize,
-    /// How long a function may take.
+    /// The time limit for one handler.
     pub(super) max_handling: Duration,
 }
 
-/// An event, as it was leased.
+/// An event with its lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Leased<E> {
     pub(super) lease: Bytes,
-    /// For how long.
+    /// The duration of the lease.
     pub(super) time: Duration,
     pub(super) event: E,
 }
 
-/// What happened.
+/// An input to the worker's state machine.
 #[derive(Debug)]
 pub(super) enum Input<E> {
-    /// Time passed.
+    /// Time has passed.
     Look,
     Received(Vec<Leased<E>>),
-    /// No node could help.
+    /// The receive call failed on every node.
     NotReceived,
-    /// A function ended.
+    /// A handler returned or panicked.
     Ended {
         number: u64,
         outcome: Outcome,
     },
-    /// A function may take so long from now.
+    /// A handler moved its deadline to `duration` from now.
     Longer {
         number: u64,
         time: Duration,
     },
-    /// What was to be settled is, but for leases that were lost: one answer for each.
+    /// The settle call succeeded. `lost` has one flag per settlement, set if its lease was lost.
     Settled {
         lost: Vec<bool>,
     },
-    /// No node could help.
+    /// The settle call failed on every node.
     NotSettled,
-    /// It is to finish what it has begun.
+    /// Starts a graceful shutdown, in which running handlers finish.
     Stop,
 }
 
-/// What is to be done.
+/// An action for the worker to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Effect<E> {
-    /// One call at a time.
+    /// Requests events. At most one receive call is in flight.
     Receive {
         most: usize,
     },
@@ -84,28 +83,27 @@ pub(super) enum Effect<E> {
         number: u64,
         event: E,
     },
-    /// Drop the function: its event is somebody else's.
+    /// Cancels a handler whose event this worker no longer owns.
     End {
         number: u64,
     },
-    /// One call at a time.
+    /// Sends settlements. At most one settle call is in flight.
     Settle(Vec<Settlement>),
 }
 
 #[derive(Debug)]
 struct Held<E> {
-    /// None: its function runs.
+    /// `None` while the event's handler is running.
     event: Option<E>,
     lease: Bytes,
     time: Duration,
-    /// When the lease is over.
     until: Instant,
     is_extending: bool,
-    /// When its function has had its time.
+    /// The time at which the running handler times out.
     give_up: Option<Instant>,
 }
 
-/// Something to tell the queue.
+/// A result or lease extension to report to the queue.
 #[derive(Debug)]
 struct Word {
     number: u64,
@@ -113,17 +111,17 @@ struct Word {
     settlement: Settlement,
 }
 
-/// A worker's events, in the order in which they came.
+/// The state of a worker: its leased events in arrival order, and its pending calls.
 #[derive(Debug)]
 pub(super) struct Core<E> {
     rules: Rules,
     held: BTreeMap<u64, Held<E>>,
-    /// The last event's number.
+    /// The id assigned to the most recently received event.
     last: u64,
     is_receiving: bool,
     receive_again: Instant,
     to_tell: VecDeque<Word>,
-    /// In the call that is under way since then.
+    /// The settlements of the call that was sent at `settle_sent_at`.
     telling: Vec<Word>,
     told_at: Instant,
     tell_again: Instant,
@@ -146,7 +144,7 @@ impl<E> Core<E> {
         }
     }
 
-    /// Takes what happened, and says what to do.
+    /// Applies an input and returns the actions to perform.
     pub(super) fn step(&mut self, input: Input<E>, now: Instant) -> Vec<Effect<E>> {
         let mut effects = Vec::new();
         match input {
@@ -190,7 +188,7 @@ impl<E> Core<E> {
         effects
     }
 
-    /// When to look again, if nothing happens before.
+    /// Returns the time at which the next `Input::Tick` is due.
     pub(super) fn look_at(&self, now: Instant) -> Instant {
         let receive = (self.room() > 0 && !self.is_receiving).then_some(self.receive_again);
         let tell = self.may_tell().then_some(self.tell_again);
@@ -203,14 +201,14 @@ impl<E> Core<E> {
         all.min().unwrap_or(now + IDLE)
     }
 
-    /// It was to stop, and nothing is left to do.
+    /// Returns whether the worker was stopped and has no work left.
     pub(super) fn is_over(&self, now: Instant) -> bool {
         let has_nothing = self.held.is_empty() && self.to_tell.is_empty() && self.telling.is_empty();
         let comes_nothing = |at| !self.is_receiving || now >= at + UNDER_WAY;
         has_nothing && self.stopped.is_some_and(comes_nothing)
     }
 
-    /// How many events it could take now.
+    /// Returns how many more events the worker can lease now.
     fn room(&self) -> usize {
         let most = self.rules.concurrency.saturating_add(self.rules.prefetch);
         if self.stopped.is_some() { 0 } else { most.saturating_sub(self.held.len()).min(MOST) }
@@ -234,9 +232,9 @@ impl<E> Core<E> {
         self.held.insert(self.last, held);
     }
 
-    /// It is the queue's again, whatever that makes of it.
+    /// Releases an event and queues its outcome for reporting.
     fn settle(&mut self, number: u64, outcome: Outcome) {
-        // Not there: the lease was lost, or the function had had its time.
+        // The entry is missing if the lease was lost or the handler timed out.
         if let Some(Held { lease, until: lease_until, .. }) = self.held.remove(&number) {
             let settlement = Settlement { lease, outcome: Some(outcome) };
             self.to_tell.push_back(Word { number, lease_until, settlement });
@@ -268,7 +266,7 @@ impl<E> Core<E> {
         }
     }
 
-    /// Others can have at once what no function has seen.
+    /// Returns unstarted events to the queue, so that other workers can receive them immediately.
     fn give_back_untried(&mut self) {
         let waiting = self.held.iter().filter(|(_, held)| held.event.is_some());
         let waiting: Vec<u64> = waiting.map(|(number, _)| *number).collect();
@@ -292,7 +290,7 @@ impl<E> Core<E> {
 
     fn told(&mut self, lost: &[bool], effects: &mut Vec<Effect<E>>) {
         for (word, is_lost) in std::mem::take(&mut self.telling).into_iter().zip(lost) {
-            // Whatever else was said is of an event that is not held any more.
+            // Only extensions have an entry. Other settlements concern events that were already released.
             let Some(held) = self.held.get_mut(&word.number) else { continue };
             if !is_lost {
                 (held.until, held.is_extending) = (self.told_at + held.time, false);
@@ -309,7 +307,7 @@ impl<E> Core<E> {
         self.tell_again = now + AGAIN_AFTER;
         for word in std::mem::take(&mut self.telling).into_iter().rev() {
             if let Some(held) = self.held.get_mut(&word.number) {
-                // An extension, which is asked for anew.
+                // This was an extension, which `extend_leases` will request again.
                 held.is_extending = false;
             } else if now < word.lease_until && !is_extension(&word) {
                 self.to_tell.push_front(word);
@@ -323,7 +321,7 @@ fn is_extension(word: &Word) -> bool {
 }
 
 impl<E> Held<E> {
-    /// Half of the time is left for tries that fail.
+    /// Returns when to extend the lease. Half of its duration is left for retries.
     fn extend_at(&self) -> Instant {
         self.until - self.time / 2
     }

@@ -1,4 +1,4 @@
-//! A worker's life, step by step.
+//! Step-by-step tests of the queue worker's state machine.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ const LEASE: Duration = Duration::from_secs(30);
 const MAX_HANDLING: Duration = Duration::from_secs(300);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A worker, and a clock that moves when it is told to.
+/// A worker core with a manual clock.
 struct Worker {
     core: Core<&'static str>,
     now: Instant,
@@ -24,7 +24,7 @@ impl Worker {
         Self { core: Core::new(rules, now), now }
     }
 
-    /// One that has these.
+    /// Creates a worker that has already received `events`.
     fn with(concurrency: usize, events: &[&'static str]) -> Self {
         let mut worker = Self::new(concurrency, events.len() - concurrency);
         worker.step(Input::Look);
@@ -45,7 +45,7 @@ impl Worker {
         self.step(Input::Ended { number, outcome: Outcome::Done(true) })
     }
 
-    /// Sleeps until the core wants to look.
+    /// Advances the clock to the core's next deadline. Returns the elapsed time and the effects.
     fn sleep(&mut self) -> (Duration, Vec<Effect<&'static str>>) {
         let (begun, at) = (self.now, self.core.look_at(self.now));
         assert!(at > self.now, "it would look for ever");

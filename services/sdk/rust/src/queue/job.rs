@@ -1,4 +1,4 @@
-//! What the application's function gets, and what it may say of it.
+//! The job that a queue handler receives, and the error that it can return.
 
 use std::fmt::Display;
 use std::ops::Deref;
@@ -11,9 +11,9 @@ use tokio::sync::mpsc;
 use crate::ConsumedEvent;
 use crate::shell::millis;
 
-/// Reasons are for people: so many characters are kept.
+/// Failure reasons are for human readers, and are truncated to this length.
 const REASON: usize = 1000;
-/// The longest that a queue lets an event wait.
+/// The longest retry delay that a queue accepts.
 const LONGEST_DELAY: Duration = Duration::from_secs(15 * 60);
 
 /// An event that is leased exclusively to this worker.
@@ -39,7 +39,7 @@ impl Job {
     ///
     /// You do not need to extend the lease: the worker renews it while the handler runs.
     pub fn extend(&self, time: Duration) {
-        // Without a worker nobody waits for this function any more.
+        // If the worker is gone, nothing waits for this handler any more.
         let _ = self.longer.send((self.number, time));
     }
 
@@ -60,7 +60,7 @@ impl Deref for Job {
 /// A handler's error, which determines whether the event is retried or dead-lettered.
 ///
 /// The `?` operator converts any error that implements [`Display`] into a `JobError` that retries the event.
-// Not `Display`, or it would be among the errors that become one.
+// Must not implement `Display`, which would conflict with the blanket `From` implementation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobError {
     why: String,
@@ -96,7 +96,7 @@ impl JobError {
         self
     }
 
-    /// What the queue is told.
+    /// Converts the error to the outcome that is reported to the queue.
     pub(super) fn outcome(self) -> Outcome {
         let reason = self.why.chars().take(REASON).collect();
         match self.next {

@@ -1,6 +1,7 @@
-//! Work queues: events one by one, each leased to one worker until it says what became of it.
+//! The work queue client. Each event is leased to one worker until that worker reports a result.
 //!
-//! `core` says what to receive, extend and settle next, and is pure. `worker` does that, around the application's function.
+//! `core` is a pure state machine that decides what to receive, extend and settle. `worker` performs the I/O and runs
+//! the application's handler.
 
 mod core;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What a worker of a queue may set. Every default is meant to be kept.
+//! Options for a queue worker. The defaults suit most applications.
 
 use std::time::Duration;
 

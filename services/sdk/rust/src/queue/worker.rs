@@ -1,4 +1,5 @@
-//! Does what `core` says: receives, runs the application's function, and settles.
+//! The queue worker, which performs the effects of `core`: it receives events, runs the application's handler and
+//! settles the results.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -24,15 +25,15 @@ use crate::shell::{end_of, host, millis, now};
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::{ConsumedEvent, Header, SdkError, Stopper};
 
-/// How long an answer may wait for the first event.
+/// How long a receive call waits for the first event.
 const WAIT: Duration = Duration::from_secs(20);
 
-/// Why there may be no queue for a while,
+/// Error reasons that mean that the queue is missing, possibly only temporarily.
 const IS_GONE: [Reason; 3] = [Reason::StreamNotFound, Reason::StreamRecreated, Reason::GroupNotFound];
-/// and for how long a worker waits for it.
+/// How long a worker waits for a missing queue to reappear.
 const GONE_FOR: Duration = Duration::from_secs(60);
 
-/// An event, and which try it is.
+/// An event and its delivery attempt number.
 type Tried = (ConsumedEvent, u32);
 
 /// A worker for a work queue. It runs a handler on several events concurrently, and reports each result to the queue.
@@ -154,7 +155,7 @@ impl QueueWorker {
                     Err(error) => {
                         let is_gone = matches!(&error, SdkError::Refused(error) if IS_GONE.contains(&error.reason));
                         gone_since = gone_since.filter(|_| is_gone).or_else(|| is_gone.then(now));
-                        // A stream that was deleted may be made again in a moment, and the queue is made by who asks for events.
+                        // A deleted stream may be recreated soon, and a receive call then recreates the queue.
                         let may_be_back = gone_since.is_some_and(|since| now().saturating_duration_since(since) < GONE_FOR);
                         let is_passing =
                             has_worked && (may_be_back || matches!(error, SdkError::Unreachable { .. }));
@@ -185,15 +186,15 @@ impl QueueWorker {
     }
 }
 
-/// A job, and how much longer it is needed.
+/// A job id, and the time from now that its handler needs.
 type Longer = (u64, Duration);
 
-/// The functions that run. They end when this is dropped.
+/// The running handlers. Dropping this cancels them.
 struct Functions<F> {
     work: Arc<F>,
     running: JoinSet<(u64, Result<(), JobError>)>,
     handles: HashMap<u64, AbortHandle>,
-    /// What functions ask for that need more time.
+    /// The channel on which handlers request more time.
     longer: (mpsc::UnboundedSender<Longer>, mpsc::UnboundedReceiver<Longer>),
 }
 
@@ -231,12 +232,12 @@ where
         }
     }
 
-    /// That one ended, or needs more time. Dropping the future loses nothing.
+    /// Waits until a handler finishes or requests more time. Cancel safe.
     async fn next(&mut self) -> Input<Tried> {
         loop {
             tokio::select! {
                 Some(ended) = self.running.join_next() => {
-                    // Else it was dropped.
+                    // A join error means that the handler was cancelled.
                     let Ok((number, end)) = ended else { continue };
                     self.handles.remove(&number);
                     let outcome = end.map_or_else(JobError::outcome, |()| Outcome::Done(true));
@@ -254,7 +255,8 @@ fn last_words(panic: &(dyn Any + Send)) -> String {
     format!("the handler panicked: {}", text.unwrap_or("no panic message"))
 }
 
-/// A worker over its quota has not failed, however long that lasts: it waits as it is told, for `longest` at most, and asks again.
+/// Turns a quota error into an empty response, after waiting for its retry delay or at most `max_wait`. Being over
+/// quota never fails a worker, however long it lasts.
 async fn none_for_now(status: Status, longest: Duration) -> Result<Response<v1::ReceiveResponse>, Status> {
     let error = ApiError::from_status(&status).filter(|error| error.reason == Reason::QuotaExceeded);
     let Some(error) = error else { return Err(status) };
@@ -263,14 +265,14 @@ async fn none_for_now(status: Status, longest: Duration) -> Result<Response<v1::
     Ok(Response::new(v1::ReceiveResponse::default()))
 }
 
-/// Calls of one worker.
+/// The receive and settle calls of one worker.
 struct Calls {
     client: Client,
     stream: v1::StreamRef,
     queue: String,
     worker: String,
     worker_id: String,
-    /// The region that last answered a Receive. Other regions refuse the worker, unless the queue is global.
+    /// The region that served the last `Receive`. Other regions reject the worker, unless the queue is global.
     region: Mutex<String>,
     stalls: StallReporter,
     lease_ms: u64,
@@ -279,11 +281,11 @@ struct Calls {
 impl Calls {
     async fn receive(self: Arc<Self>, most: usize) -> Result<Vec<Leased<Tried>>, SdkError> {
         let options = self.client.options();
-        // The client gives a call up after a while, also one that only waits for events.
+        // Limit the wait, because the client also times out calls that are only waiting for events.
         let longest = WAIT.min(options.retry_for / 2);
         let is_again = AtomicBool::new(false);
         let ask = |(node, channel): (NodeIndex, Channel)| {
-            // After a failure an answer is worth more than events.
+            // After a failure, request an immediate response instead of waiting for events.
             let wait = if is_again.swap(true, Ordering::Relaxed) { Duration::ZERO } else { longest };
             let request = v1::ReceiveRequest {
                 stream: Some(self.stream.clone()),
@@ -312,7 +314,7 @@ impl Calls {
         answer.events.into_iter().map(leased).collect()
     }
 
-    /// Which leases were lost.
+    /// Sends settlements, and returns for each whether its lease was lost.
     async fn settle(self: Arc<Self>, settlements: Vec<v1::Settlement>) -> Result<Vec<bool>, SdkError> {
         let request = v1::SettleRequest {
             stream: Some(self.stream.clone()),
@@ -336,7 +338,7 @@ impl Calls {
         let is_done = |word: &v1::Settlement| matches!(word.outcome, Some(Outcome::Done(_)));
         let late =
             request.settlements.iter().zip(&lost).filter(|(word, lost)| **lost && is_done(word)).count();
-        // A try that broke off may have been the one that settled them.
+        // After a retry, the interrupted attempt may already have settled these leases.
         if late > 0 && !answer.retried {
             tracing::warn!(
                 queue = self.queue,

@@ -1,4 +1,4 @@
-//! `cluster.json`, as `meridian dev` writes it: which regions there are, and where their nodes listen.
+//! Reads the `cluster.json` that `meridian dev` writes, which lists the regions and their nodes' endpoints.
 
 use std::path::Path;
 
@@ -8,38 +8,35 @@ use serde::Deserialize;
 use super::credentials::CredentialFiles;
 use super::error::SettingsError;
 
-/// A cluster, as seen by clients. What a client does not need is not read.
+/// The parts of `cluster.json` that a client needs.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct ClusterFile {
-    /// Its regions.
     pub regions: Vec<RegionEntry>,
-    /// How to come in; in the file relative to its own folder, so that this may be moved.
+    /// Credential files. In the file, paths are relative to its directory, so that the directory can be moved.
     #[serde(flatten)]
     pub credentials: CredentialFiles,
 }
 
-/// A region.
+/// A region in `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct RegionEntry {
-    /// Its name.
     pub name: String,
-    /// Its nodes.
     pub nodes: Vec<NodeEntry>,
 }
 
-/// A node.
+/// A node in `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct NodeEntry {
-    /// What clients dial.
+    /// Address that clients connect to.
     pub endpoint: String,
-    /// Its number, if the file says it.
+    /// Node ID, if the file contains it.
     pub id: Option<u32>,
-    /// Its name, as in `us-1`, if the file says it.
+    /// Node name such as `us-1`, if the file contains it.
     pub name: Option<String>,
 }
 
 impl ClusterFile {
-    /// Reads a file.
+    /// Reads and validates the file, and resolves its credential paths.
     pub fn read(path: &Path) -> Result<Self, SettingsError> {
         let text = meridian_files::read_text(path).map_err(|error| {
             SettingsError::Invalid(format!(
@@ -65,7 +62,7 @@ impl ClusterFile {
         Ok(file)
     }
 
-    /// The region of that name.
+    /// Looks up a region by name. The error suggests similar names.
     pub fn region(&self, name: &str) -> Result<&RegionEntry, SettingsError> {
         self.regions.iter().find(|region| region.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.regions.iter().map(|region| region.name.as_str()).collect();
@@ -73,7 +70,7 @@ impl ClusterFile {
         })
     }
 
-    /// The names, for messages.
+    /// Returns the comma-separated region names, for error messages.
     pub fn names(&self) -> String {
         self.regions.iter().map(|region| region.name.as_str()).collect::<Vec<_>>().join(", ")
     }
@@ -89,7 +86,7 @@ pub fn unknown_region(name: &str, regions: &[&str]) -> SettingsError {
 }
 
 impl RegionEntry {
-    /// What clients dial: all of its nodes, as any of them may be down.
+    /// Returns the endpoints of all nodes, since any one of them may be down.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.endpoint.clone()).collect()
     }

@@ -64,31 +64,30 @@ impl std::fmt::Display for ContextName {
     }
 }
 
-/// A cluster, and how to come in there. Paths are absolute.
+/// The address of a cluster and the credentials for it. All paths are absolute.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Context {
-    /// Its cluster.json; or else
+    /// Path of the cluster's `cluster.json`. An alternative to `endpoints`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<PathBuf>,
-    /// nodes of one region.
+    /// Addresses of nodes in one region. Used if `cluster` is not set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<String>,
     /// One of the regions of `cluster`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
-    /// Whose streams are meant.
+    /// Tenant that stream names refer to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<TenantName>,
-    /// How to come in.
     #[serde(flatten)]
     pub credentials: CredentialFiles,
 }
 
-/// The whole file.
+/// The contents of `contexts.toml`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Contexts {
-    /// The one in use.
+    /// The context used by commands that do not specify a cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current: Option<ContextName>,
     /// All contexts, by name.
@@ -96,7 +95,7 @@ pub struct Contexts {
 }
 
 impl Contexts {
-    /// The one that was chosen.
+    /// Returns the name of the current context. Fails if that context does not exist.
     pub fn current(&self) -> Result<Option<&ContextName>, SettingsError> {
         let Some(name) = &self.current else { return Ok(None) };
         self.get(name).map_err(|error| {
@@ -107,12 +106,12 @@ impl Contexts {
         Ok(Some(name))
     }
 
-    /// All of them, by name.
+    /// Iterates over the contexts in name order.
     pub fn iter(&self) -> impl Iterator<Item = (&ContextName, &Context)> {
         self.contexts.iter()
     }
 
-    /// The one of that name.
+    /// Looks up a context. The error suggests similar names.
     pub fn get(&self, name: &ContextName) -> Result<&Context, SettingsError> {
         self.contexts.get(name).ok_or_else(|| self.unknown(name))
     }
@@ -127,8 +126,8 @@ impl Contexts {
         ))
     }
 
-    /// Takes up a context. The first one is in use at once. The same again changes nothing; another of that name only takes its
-    /// place where that is asked for.
+    /// Adds a context; the first one becomes current. Adding an identical context does nothing, and a different one
+    /// with the same name requires `replace`.
     pub fn add(
         &mut self,
         name: ContextName,
@@ -147,14 +146,13 @@ impl Contexts {
         Ok(())
     }
 
-    /// Has commands mean this one.
+    /// Makes `name` the current context.
     pub fn select(&mut self, name: &ContextName) -> Result<(), SettingsError> {
         self.get(name)?;
         self.current = Some(name.clone());
         Ok(())
     }
 
-    /// Gives a context another name.
     pub fn rename(&mut self, name: &ContextName, to: ContextName) -> Result<(), SettingsError> {
         self.get(name)?;
         if *name != to && self.contexts.contains_key(&to) {
@@ -169,22 +167,23 @@ impl Contexts {
         Ok(())
     }
 
-    /// Forgets a context; the files that it names stay. True: it was in use.
+    /// Deletes a context, but not the files it refers to. Returns whether it was the current context.
     pub fn delete(&mut self, name: &ContextName) -> Result<bool, SettingsError> {
         self.contexts.remove(name).ok_or_else(|| self.unknown(name))?;
         Ok(self.current.take_if(|current| current == name).is_some())
     }
 }
 
-/// Where the file is: `$XDG_CONFIG_HOME/meridian`, or `~/.config/meridian`. None: this user has no home.
+/// Returns the path of the file in `$XDG_CONFIG_HOME/meridian` or `~/.config/meridian`, or `None` if the user has no
+/// home directory.
 pub fn path(variable: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
-    // XDG: a path that is not absolute is none.
+    // The XDG specification says to ignore relative paths.
     let folder = |name| variable(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let folder = folder("XDG_CONFIG_HOME").or_else(|| folder("HOME").map(|home| home.join(".config")))?;
     Some(folder.join("meridian/contexts.toml"))
 }
 
-/// What the file says, and its text.
+/// Returns the parsed contexts and the file's text.
 pub fn load_from(path: &Path) -> Result<(Contexts, String), SettingsError> {
     let invalid = |error: String| SettingsError::Invalid(format!("{}: {error}", path.display()));
     let text = read_private(path).map_err(|error| invalid(error.to_string()))?;
@@ -217,18 +216,18 @@ pub fn parse(text: &str) -> Result<Contexts, String> {
             .as_table()
             .map_or(Ok(()), |keys| check_keys(&format!("context {name}"), keys, &CONTEXT_KEYS))?;
     }
-    // From the text, so that an error says the line.
+    // Parse the text again instead of converting the table, so that errors include the line number.
     toml::from_str(text).map_err(|error| error.to_string())
 }
 
-/// What is misspelt would say nothing.
+/// Rejects unknown keys, since a misspelt key would otherwise be ignored silently.
 fn check_keys(whose: &str, table: &toml::Table, known: &[&str]) -> Result<(), String> {
     let Some(other) = table.keys().find(|key| !known.contains(&key.as_str())) else { return Ok(()) };
     let like = did_you_mean(other, known.iter().copied());
     Err(format!("unknown key {other} in {whose}{like}; valid keys: {}", known.join(", ")))
 }
 
-/// This user's contexts.
+/// Loads the current user's contexts.
 pub fn load(variable: &dyn Fn(&str) -> Option<String>) -> Result<Contexts, SettingsError> {
     path(variable).map_or(Ok(Contexts::default()), |path| Ok(load_from(&path)?.0))
 }

@@ -53,12 +53,11 @@ impl CredentialFiles {
     }
 }
 
-/// What a command shows, and whom it trusts.
+/// The client's identity and the CA that it trusts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credentials {
-    /// The files.
     pub files: CredentialFiles,
-    /// The API key is in a variable itself.
+    /// Whether `MERIDIAN_API_KEY` contains the API key itself.
     key_is_in_environment: bool,
 }
 
@@ -69,7 +68,7 @@ impl From<CredentialFiles> for Credentials {
 }
 
 impl Credentials {
-    /// Those that the environment names.
+    /// Reads the credentials from the environment variables.
     pub fn of_environment(variable: &dyn Fn(&str) -> Option<String>) -> Result<Self, SettingsError> {
         let file = |name| variable(name).map(PathBuf::from);
         let files = CredentialFiles {
@@ -86,13 +85,13 @@ impl Credentials {
         Ok(Self { files, key_is_in_environment: variable(API_KEY).is_some() })
     }
 
-    /// Whether they say who calls.
+    /// Returns whether a client certificate or an API key is set.
     pub fn name_somebody(&self) -> bool {
         self.files.tls_cert.is_some() || self.files.api_key_file.is_some() || self.key_is_in_environment
     }
 
-    /// These, and where they say nothing, the others. Who calls is one thing, by certificate or key: whoever shows the certificate of one
-    /// is not taken for the other, whose key was named before.
+    /// Fills in unset values from `other`. The identity (certificate and API key) is taken as a whole, so one
+    /// principal's certificate is never combined with another's key.
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         let tls_ca = self.files.tls_ca.clone().or(other.files.tls_ca.clone());
@@ -100,7 +99,7 @@ impl Credentials {
         Self { files: CredentialFiles { tls_ca, ..who.files }, ..who }
     }
 
-    /// Has a client use them.
+    /// Configures `client` with these credentials.
     pub fn apply(&self, client: Client) -> Result<Client, SettingsError> {
         let bad = |error: &dyn std::fmt::Display| SettingsError::Invalid(error.to_string());
         let CredentialFiles { tls_ca, tls_cert, tls_key, api_key_file } = &self.files;

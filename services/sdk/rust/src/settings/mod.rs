@@ -19,7 +19,7 @@ use self::error::SettingsError;
 use crate::client::Client;
 use crate::options::ClientOptions;
 
-/// Stand in for the options of these names.
+/// Environment variables that provide defaults for the options of the same name.
 const CLUSTER: &str = "MERIDIAN_CLUSTER";
 const ENDPOINT: &str = "MERIDIAN_ENDPOINT";
 const CONTEXT: &str = "MERIDIAN_CONTEXT";
@@ -79,33 +79,33 @@ impl Settings {
     }
 }
 
-/// Whom a command is to talk to.
+/// The nodes that a command connects to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Whom {
-    /// The regions of a `cluster.json`.
+    /// All regions listed in a `cluster.json`.
     Cluster(ClusterFile),
-    /// Nodes of one region.
+    /// Endpoints of nodes in one region.
     Nodes(Vec<String>),
-    /// Nobody was named.
+    /// No cluster was specified.
     Nobody,
 }
 
 /// The result of merging [`Settings`], the environment, the context and the cluster file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Resolved {
-    /// Whom to talk to.
     pub whom: Whom,
-    /// Which region of a cluster.
+    /// The selected region of a `cluster.json`.
     pub region: Option<String>,
-    /// Whose streams are meant, if that was said.
+    /// The tenant, if one was specified.
     pub tenant: Option<TenantName>,
-    /// How to come in.
+    /// The credential options.
     pub credentials: Credentials,
-    /// The context in use, if the cluster was named without it, and nothing says who calls: what it has for that was left out.
+    /// The current context, if its credentials were ignored because the cluster was specified separately and no other
+    /// identity was given.
     pub left_out: Option<ContextName>,
 }
 
-/// A cluster by what names it.
+/// A reference to a cluster, before its file is read.
 enum Named {
     Cluster(PathBuf),
     Nodes(Vec<String>),
@@ -199,17 +199,17 @@ impl Resolved {
     }
 }
 
-/// A variable that says something.
+/// Returns an environment variable, treating an empty value as unset.
 pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// The variables that go before the context in use, those of them that are set.
+/// Returns the variables that are set and override the current context.
 pub fn variables_before_context() -> Vec<&'static str> {
     [CLUSTER, ENDPOINT, CONTEXT].into_iter().filter(|name| variable(name).is_some()).collect()
 }
 
-/// The variable that names a cluster, with what it says.
+/// Returns the name and value of the variable that selects a cluster. Fails if more than one is set.
 fn set_variable(
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Option<(&'static str, String)>, SettingsError> {
@@ -221,8 +221,8 @@ fn set_variable(
     }
 }
 
-/// The context that commands mean where no option names a cluster: that of the environment, or else the one that was chosen. None:
-/// there is none, or the environment names a cluster otherwise.
+/// Returns the context used when no option selects a cluster: the one in `MERIDIAN_CONTEXT`, or else the saved current
+/// context. Returns `None` if there is none or another variable selects the cluster.
 pub fn context_in_use(
     variable: &dyn Fn(&str) -> Option<String>,
     contexts: &Contexts,
@@ -239,7 +239,7 @@ pub fn context_in_use(
     }
 }
 
-/// What the environment names, or else the context in use.
+/// Returns the cluster selected by the environment, or else by the current context.
 fn found(
     variable: &dyn Fn(&str) -> Option<String>,
     contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
@@ -258,7 +258,7 @@ fn found(
     }
 }
 
-/// The context that would be meant if nothing else named a cluster, if it says how to come in. No fault of its file matters here.
+/// Returns the context that would apply by default, if it has credentials. Errors in the contexts file are ignored.
 fn unused(
     variable: &dyn Fn(&str) -> Option<String>,
     contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
@@ -289,7 +289,7 @@ mod tests {
         CredentialFiles { api_key_file: Some(file.into()), ..CredentialFiles::default() }
     }
 
-    /// Of two contexts `one` is in use.
+    /// Returns two contexts, of which `one` is current.
     fn contexts() -> Contexts {
         let mut contexts = Contexts::default();
         for name in ["one", "other"] {

@@ -1,4 +1,4 @@
-//! The comparison. Pure but for the questions that it asks each copy.
+//! Compares a stream's data across regions. All I/O goes through the `Copies` trait.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -24,10 +24,10 @@ pub struct Progress {
     pub bytes: u64,
 }
 
-/// Retention passes that may come between, before a lane counts as damaged.
+/// How often a lane is reread because retention trimmed it, before it counts as damaged.
 const TRIMS: usize = 3;
 
-/// A lane and who holds what of it: one entry a region, none where the region could not be asked.
+/// A lane and its offset range in each region. An entry is `None` if the region could not be queried.
 #[derive(Clone)]
 struct Found {
     lane: Lane,
@@ -46,15 +46,16 @@ impl Found {
         self.extents.iter().flatten()
     }
 
-    /// What all copies that could be asked hold.
+    /// Returns the range that all queried regions store.
     fn common(&self) -> LaneRange {
         let start = self.held().map(|extent| extent.start).max().unwrap_or_default();
-        // Where starts and ends do not overlap, nothing is common: the range is empty.
+        // If the ranges do not overlap, the common range is empty.
         let end = self.held().map(|extent| extent.end).min().unwrap_or_default().max(start);
         LaneRange { lane: self.lane, start, end }
     }
 
-    /// The part before the common range, with only the copies that still hold some of it. `None` unless at least two do.
+    /// Returns the part before the common range, limited to the regions that still store some of it. `None` unless at
+    /// least two do.
     fn earlier(&self) -> Option<Self> {
         let until = self.common().start;
         let clipped = |extent: &Option<Extent>| {
@@ -65,13 +66,13 @@ impl Found {
         (earlier.held().count() > 1).then_some(earlier)
     }
 
-    /// How far any copy was when all were asked.
+    /// Returns the highest end offset that any region reported.
     fn longest(&self) -> Offset {
         self.held().map(|extent| extent.end).max().unwrap_or_default()
     }
 }
 
-/// What a copy's range came to.
+/// The result of reading a range in one region.
 enum Reading {
     Digest([u8; 32]),
     Damaged { at: Option<Offset>, damage: String, digest: Option<[u8; 32]> },
@@ -85,7 +86,7 @@ pub async fn verify<C: Copies>(stream: &str, copies: &[C]) -> Report {
     verify_telling(stream, copies, &|_| {}).await
 }
 
-/// Like [`verify()`], but calls `told` whenever a region reports progress.
+/// Like [`verify()`], but calls `on_progress` whenever a region reports progress.
 #[doc(alias = "verify_with_progress")]
 pub async fn verify_telling<C: Copies>(
     stream: &str,
@@ -136,7 +137,7 @@ pub async fn verify_telling<C: Copies>(
     Report { agree, events, stream: stream.to_owned(), regions, lanes }
 }
 
-/// Adds what was found in an earlier range of a lane to the lane's report.
+/// Merges the failures found in an earlier range of a lane into the lane's report.
 fn add_faults(whole: &mut LaneReport, earlier: &LaneReport) {
     let is_sound = |status: &CopyStatus| matches!(status, CopyStatus::Ok | CopyStatus::Behind { .. });
     for (copy, part) in whole.copies.iter_mut().zip(&earlier.copies) {
@@ -147,7 +148,8 @@ fn add_faults(whole: &mut LaneReport, earlier: &LaneReport) {
     }
 }
 
-/// Every lane that anyone holds. A region that answered without naming it holds nothing of it.
+/// Collects every lane that any region stores. A region that responded without listing a lane has an empty range for
+/// it.
 fn gather(answers: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<Found> {
     let nothing = Extent { start: Offset::ZERO, end: Offset::ZERO };
     let unnamed: Vec<Option<Extent>> = answers.iter().map(|a| a.as_ref().ok().map(|_| nothing)).collect();
@@ -165,8 +167,8 @@ fn gather(answers: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<Found> {
     lanes.into_values().collect()
 }
 
-/// Copies answer one after the other while events come, so even the origin may seem to lack some. Who does is asked once more, and all are
-/// compared up to what anybody had at first.
+/// Queries the regions that appear to be behind once more. Regions respond at different times while events arrive, so
+/// even the origin may seem to lack some. The comparison stops at the highest end offset of the first query.
 async fn ask_those_behind<C: Copies>(copies: &[C], found: &mut [Found]) {
     let is_behind = |region: usize| {
         found.iter().any(|found| found.extents[region].is_some_and(|extent| extent.end < found.longest()))
@@ -184,8 +186,8 @@ async fn ask_those_behind<C: Copies>(copies: &[C], found: &mut [Found]) {
     }
 }
 
-/// Retention may drop a lane's beginning before it is read, which looks like damage. Such lanes are read again, from where they begin by now.
-/// Whether there were any.
+/// Rereads lanes that retention trimmed during the read, which looks like damage, from their new start. Returns whether
+/// there were any.
 async fn begin_later<C: Copies>(copies: &[C], found: &mut [Found], read: &mut [Vec<Reading>]) -> bool {
     let is_short =
         |readings: &Vec<Reading>| readings.iter().any(|copy| matches!(copy, Reading::Damaged { .. }));
@@ -211,13 +213,13 @@ async fn begin_later<C: Copies>(copies: &[C], found: &mut [Found], read: &mut [V
     !later.is_empty()
 }
 
-/// Has every copy read what is common of the lanes, all of them at once. A reading of each copy for each lane.
+/// Reads the common range of every lane in all regions concurrently. The results are indexed by lane, then region.
 async fn read_all<C: Copies>(
     copies: &[C],
     found: &[Found],
     told: &(dyn Fn(Progress) + Sync),
 ) -> Vec<Vec<Reading>> {
-    // Of a region that could not be asked there is nothing to read.
+    // Skip regions that could not be queried.
     let wanted = |region: usize| found.iter().filter(move |found| found.extents[region].is_some());
     let ranges: Vec<Vec<LaneRange>> =
         (0..copies.len()).map(|region| wanted(region).map(Found::common).collect()).collect();
@@ -302,7 +304,7 @@ async fn check_lane<C: Copies>(
     (report, end.0 - start.0)
 }
 
-/// A region may say what it holds and not be able to read it, or fall silent in between: then the report says why.
+/// Marks a region as unreachable if it listed its lanes but was unreachable when they were read.
 fn silent_since(region: RegionReport, at: usize, read: &[Vec<Reading>]) -> RegionReport {
     let why = read.iter().find_map(|lane| match &lane[at] {
         Reading::Failed(ReadError::Unreachable(error)) => Some(error.clone()),
@@ -327,8 +329,9 @@ fn reading(range: &LaneRange, digest: Result<RangeDigest, ReadError>) -> Reading
     match digest {
         Ok(digest) => match digest.damaged {
             Some((at, damage)) => Reading::Damaged { at: Some(at), damage, digest: Some(digest.blake3) },
-            // A copy has an event at each offset that it says it holds. It may read back more, where its last frame
-            // goes on past the end: that of the shortest copy, which is then framed otherwise. That is a difference.
+            // A region must have an event at every offset that it reported. It may return more if its last frame
+            // extends past the end of the shortest mirror. The framing then differs, which counts as a difference and
+            // not as damage.
             None if digest.events < end.0 - start.0 => Reading::Damaged {
                 at: None,
                 damage: format!(
@@ -345,7 +348,7 @@ fn reading(range: &LaneRange, digest: Result<RangeDigest, ReadError>) -> Reading
     }
 }
 
-/// Which copy the others are measured by: the origin's own, or one of the largest group that is alike.
+/// Selects the reference digest: the origin's if it is intact, otherwise the most common one.
 fn reference<C: Copies>(copies: &[C], readings: &[Reading], origin: &str) -> Option<(usize, [u8; 32])> {
     let digests = || {
         readings.iter().enumerate().filter_map(|(index, reading)| match reading {
@@ -362,9 +365,8 @@ fn reference<C: Copies>(copies: &[C], readings: &[Reading], origin: &str) -> Opt
     digests().find(|(_, digest)| alike[digest] == most)
 }
 
-/// The first offset of the first frame in `[start, end)` that two copies, whose digests differ there, do not share:
-/// halving the range until one offset is left. Each copy reads its range about twice. Where a copy stops answering,
-/// the answer is the start of what is left.
+/// Bisects `[start, end)` for the first offset of the first frame in which two regions differ. Each region reads the
+/// range about twice. If a region stops responding, returns the start of the remaining range.
 async fn first_difference<C: Copies>(a: &C, b: &C, lane: Lane, start: Offset, end: Offset) -> Offset {
     let (mut low, mut high) = (start.0, end.0);
     while high - low > 1 {

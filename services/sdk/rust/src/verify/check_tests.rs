@@ -1,4 +1,4 @@
-//! The comparison on copies made up of frames.
+//! Tests of the cross-region comparison, using in-memory lists of frames.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -8,22 +8,22 @@ use meridian_types::{Lane, Offset, Origin, Partition, RegionId, StreamId};
 use super::{Copies, CopyStatus, ReadError, RegionStatus, Report, verify};
 use crate::{LaneExtent, RangeDigest};
 
-/// (first offset, events, content).
+/// A frame as (first offset, event count, content).
 type Frame = (u64, u64, u8);
 
-/// A region whose copies are lists of frames, with the name of each lane's origin.
+/// A region that stores each lane as a list of frames, with the name of its origin.
 #[derive(Clone)]
 struct Fake {
     region: &'static str,
     lanes: Vec<(Lane, &'static str, Vec<Frame>)>,
-    /// Offset of the frame that does not read back.
+    /// The offset of a corrupt frame.
     damaged: Option<u64>,
     down: Option<ReadError>,
-    /// Why it says what it holds and cannot read it.
+    /// The error returned by `digest`, even though listing the lanes succeeds.
     unreadable: Option<ReadError>,
-    /// Frames that it does not have yet when it is asked for the first time.
+    /// The number of trailing frames that the first listing omits.
     late: Rc<Cell<usize>>,
-    /// Frames of each lane that it drops once it was asked.
+    /// The number of leading frames that each lane drops after the first listing.
     trims: usize,
     asked: Rc<Cell<bool>>,
 }
@@ -74,7 +74,7 @@ impl Copies for Fake {
         if let Some(error) = &self.unreadable {
             return Err(error.clone());
         }
-        // As a digest does: a fold that any difference in any frame changes.
+        // Stand in for a real digest with a hash that changes if any frame differs.
         let mut digest = RangeDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, damaged: None };
         let mut state = 7u64;
         let held = self.lanes.iter().find(|held| held.0 == lane).map_or(&[][..], |held| &held.2);
@@ -211,7 +211,7 @@ fn a_copy_that_reads_back_fewer_events_than_it_claims_is_damaged() {
         .into_iter()
         .map(|name| {
             let mut copy = region(name);
-            // The same frame is missing everywhere: digests agree, the proof must not.
+            // The same frame is missing everywhere, so the digests match but verification must fail.
             copy.lanes[0].2.remove(10);
             copy
         })
@@ -223,7 +223,7 @@ fn a_copy_that_reads_back_fewer_events_than_it_claims_is_damaged() {
 
 #[test]
 fn another_history_that_is_longer_and_framed_otherwise_differs_and_is_not_damaged() {
-    // Alike up to 60, then frames of seven: one of them lies across the end of what the others hold.
+    // Identical up to offset 60, then frames of seven events, one of which straddles the other regions' end offset.
     let mut us = region("us");
     us.lanes[0].2.truncate(20);
     us.lanes[0].2.extend((0..20).map(|frame| (60 + frame * 7, 7, 99)));

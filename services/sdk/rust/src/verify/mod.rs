@@ -45,7 +45,7 @@ pub trait Copies {
         start: Offset,
         end: Offset,
     ) -> impl Future<Output = Result<RangeDigest, ReadError>>;
-    /// Computes the digests of several ranges, in order. Calls `told` to report progress.
+    /// Computes the digests of several ranges, in order. Calls `on_progress` to report progress.
     fn digests(
         &self,
         ranges: &[LaneRange],

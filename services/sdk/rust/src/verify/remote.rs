@@ -1,4 +1,4 @@
-//! A copy behind a region's client.
+//! Implements `Copies` over a region's admin API.
 
 use meridian_types::{Lane, Offset};
 use meridian_wire::Reason;

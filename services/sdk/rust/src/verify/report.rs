@@ -1,4 +1,4 @@
-//! What a verification found, in the form that `meridian verify --json` prints.
+//! The verification report, in the form that `meridian verify --json` prints.
 
 use serde::Serialize;
 

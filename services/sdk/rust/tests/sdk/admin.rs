@@ -1,4 +1,4 @@
-//! Streams and verification over real sockets to fake regions.
+//! Tests of stream administration and verification, over real sockets to fake regions.
 
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ async fn a_node_behind_one_that_passes_nothing_on_is_dialled() {
     for id in 1..=3 {
         assert_eq!(admin.at([NodeId(id)]).topology().await.unwrap().node, id);
     }
-    // Its address leads to another node by now: that one is not taken for it.
+    // Node 3's address now leads to node 1, which must not be mistaken for it.
     let elsewhere = nodes[0].endpoint();
     nodes[0].control.lock().placement.endpoints.insert(3, elsewhere);
     let short = ClientOptions { retry_for: Duration::from_millis(200), ..ClientOptions::default() };
@@ -75,7 +75,7 @@ async fn a_node_behind_one_that_passes_nothing_on_is_dialled() {
     let Err(SdkError::Unreachable { last, .. }) = lost else { panic!("{lost:?}") };
     assert!(last.contains("belongs to node 1"), "{last}");
     assert_eq!(nodes[0].control.lock().placement.asked, [""; 0]);
-    // Of several the next one answers.
+    // With several candidates, the call falls back to the next node.
     nodes[1].kill();
     assert_eq!(admin.at([2, 1].map(NodeId)).topology().await.unwrap().node, 1);
 }
@@ -86,7 +86,7 @@ async fn a_change_whose_answer_was_lost_is_no_error() {
         let server = FakeServer::start(seed, 1);
         let proxy = CutProxy::start(server.address, seed, 600).await;
         let through = client(std::slice::from_ref(&proxy.endpoint)).admin();
-        // Healing, or it would be cut before it says anything.
+        // Heal the proxy after a moment, or every connection would be cut before a response.
         tokio::spawn(async move {
             tokio::time::sleep(std::time::Duration::from_millis(30)).await;
             proxy.heal();
@@ -124,7 +124,7 @@ async fn regions_are_compared_over_the_network() {
     let differs = CopyStatus::Differs { differs_at: 33, from: "us".to_owned() };
     assert_eq!(report.lanes[0].copies[1].status, differs);
 
-    // A node that digests one lane at a time proves the same; and it is told how far that is.
+    // An older node that digests one lane at a time gives the same report, and progress is still reported.
     eu.control.lock().placement.is_old = true;
     let reached = Mutex::new(Progress::default());
     let again = verify_telling("s", &copies, &|progress| *reached.lock() = progress).await;

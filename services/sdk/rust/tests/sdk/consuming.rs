@@ -1,4 +1,4 @@
-//! The consumer over real sockets to a fake region.
+//! Tests of the consumer, over real sockets to a fake region.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 const PARTITIONS: u32 = 2;
 
-/// Batches of 1 to 20 numbered events from three origins in each partition: what each lane holds.
+/// Stores batches of 1 to 20 numbered events from three origins in each partition. Returns the numbers in each lane.
 fn fill(server: &FakeServer, batches: u64, from: u64) -> BTreeMap<(u32, u16), Vec<u64>> {
     let mut lanes: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
     let mut number = from;
@@ -33,12 +33,12 @@ fn fill(server: &FakeServer, batches: u64, from: u64) -> BTreeMap<(u32, u16), Ve
     lanes
 }
 
-/// Reads until caught up, and checks that offsets follow each other.
+/// Reads until caught up, and returns the event numbers of each lane.
 async fn read(consumer: &mut Consumer) -> BTreeMap<(u32, u16), Vec<u64>> {
     let mut lanes: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
     let mut tries = false;
     loop {
-        // What has come already is taken without waiting, every other time.
+        // On every other iteration, try to take a buffered event without waiting.
         tries = !tries;
         let at_hand = if tries { consumer.try_next().map(Item::Event) } else { None };
         let item = match at_hand {
@@ -69,7 +69,7 @@ async fn connections_cut_anywhere_skip_nothing_and_repeat_nothing() {
         let server = FakeServer::start(seed, PARTITIONS);
         let expected = fill(&server, 600, 0);
         let proxy = CutProxy::start(server.address, seed, 30_000).await;
-        // So little credit that it must be given again and again.
+        // Even seeds use so little credit that it must be granted repeatedly.
         let credit = if seed % 2 == 0 { 4_000 } else { 8 << 20 };
         let client = client(std::slice::from_ref(&proxy.endpoint));
         let mut consumer = client.consumer("s", options(StartFrom::Start, credit)).unwrap();
@@ -115,13 +115,13 @@ async fn a_reader_of_some_partitions_gets_no_others_from_a_node_that_gives_all()
     let mut expected = fill(&server, 60, 0);
     expected.retain(|(partition, _), _| *partition == 1);
     let client = client(&[server.endpoint()]);
-    // So little credit that what is left out must be given back.
+    // The credit is so small that the consumer must also return it for filtered batches.
     let consumer = client.consumer("s", options(StartFrom::Start, 4_000)).unwrap();
     let mut consumer = consumer.only_partitions([Partition(1)]);
     assert_eq!(read(&mut consumer).await, expected);
 }
 
-/// Batches whose events are in no order of time: what of each lane is of `time` or later.
+/// Stores batches with unordered timestamps. Returns each lane's events at or after `time`.
 fn fill_in_disorder(server: &FakeServer, seed: u64, from: u64, time: u64) -> BTreeMap<(u32, u16), Vec<u64>> {
     let mut rng = StdRng::seed_from_u64(seed ^ from);
     let mut lanes: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
@@ -248,7 +248,7 @@ async fn a_cursor_goes_on_where_it_was_taken() {
         let key = (event.lane.partition.0, event.lane.origin.region.0);
         add(BTreeMap::from([(key, vec![text.parse().unwrap()])]));
     }
-    // In the middle of a batch, through text, into another consumer.
+    // Take the cursor mid-batch, and pass it as text to a new consumer.
     let cursor: Cursor = consumer.cursor().unwrap().to_string().parse().unwrap();
     let mut consumer = client.consumer("s", options(StartFrom::Cursor(cursor), 1 << 20)).unwrap();
     add(read(&mut consumer).await);
@@ -259,7 +259,7 @@ async fn a_cursor_goes_on_where_it_was_taken() {
     assert_eq!(seen, expected);
 }
 
-/// Nodes of the first release know of no deleted streams.
+/// Nodes of the first release do not support reading deleted streams.
 #[tokio::test]
 async fn a_namesake_is_not_taken_for_the_deleted_stream() {
     let server = FakeServer::start(1, PARTITIONS);
@@ -320,7 +320,7 @@ async fn refusals_and_silence_are_told_apart() {
 
 #[tokio::test]
 async fn a_node_that_listens_and_takes_nobody_in_is_silent() {
-    // Connections come up in its backlog, and nothing ever answers on them.
+    // Connections complete in the listen backlog, but never get a response.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let client = client(&[listener.local_addr().unwrap().to_string()]);
     let patience = ConsumerOptions { timeout: Duration::from_millis(300), ..ConsumerOptions::default() };

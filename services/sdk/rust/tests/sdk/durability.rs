@@ -1,4 +1,4 @@
-//! Events that are to be in several regions, over real sockets to a fake region that is told which others have them.
+//! Tests of multi-region durability, against a fake region whose mirroring state the tests control.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use meridian_sdk::{Client, ClientOptions, Event, Reason, SdkError};
 const SHORTLY: Duration = Duration::from_millis(200);
 const IN_TIME: Duration = Duration::from_secs(60);
 
-/// Another region has all that is stored.
+/// Marks all stored events as mirrored to `eu`.
 fn mirror(server: &FakeServer) {
     server.control.lock().mirrored_to = vec!["eu".to_owned()];
     server.notify();

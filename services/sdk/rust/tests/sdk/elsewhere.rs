@@ -1,4 +1,4 @@
-//! Publishing that goes on in another region while the nearest one does not answer.
+//! Tests of publisher failover to another region when the nearest one is unreachable.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Two regions, each with a client of its own.
+/// Starts two regions, each with its own client.
 fn regions() -> ([FakeServer; 2], [Client; 2]) {
     let servers = [1, 2].map(|seed| FakeServer::start(seed, 1));
     let clients = servers.each_ref().map(|server| client(&[server.endpoint()]));
@@ -21,14 +21,14 @@ async fn send(publisher: &Publisher, number: usize) -> Delivery {
     publisher.send(Event::new(number.to_string())).await.unwrap()
 }
 
-/// The numbers that a region holds, in its order.
+/// Returns the event numbers that a region stores, in order.
 fn values(server: &FakeServer) -> Vec<usize> {
     let records = server.read(0);
     let values = records.into_iter().map(|record| record.event.value.unwrap());
     values.map(|value| std::str::from_utf8(&value).unwrap().parse().unwrap()).collect()
 }
 
-/// A scenario of services/sdk/scenarios/publishing, which every client plays. The README there says what it means.
+/// A scenario from services/sdk/scenarios/publishing, which every client runs. The README there describes the fields.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Scenario {
@@ -155,7 +155,7 @@ async fn a_publisher_begins_in_the_first_region_that_answers() {
     assert_eq!(values(&eu), [7]);
     eu.kill();
     let Err(PublishError::Client(SdkError::Unreachable { endpoints, .. })) = open().await else {
-        panic!("nobody is there")
+        panic!("expected both regions to be unreachable")
     };
     assert_eq!(endpoints, format!("{}, {}", us.endpoint(), eu.endpoint()));
 }

@@ -1,4 +1,4 @@
-//! Publishing to and reading from a region of several nodes, whose leaders move and whose nodes die.
+//! Tests of publishing and consuming in a multi-node region, with leader changes and node crashes.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,10 +8,10 @@ use meridian_sdk::types::Partition;
 use meridian_sdk::{Ack, Client, ConsumerOptions, Delivery, Event, Item, Publisher, StartFrom};
 
 const PARTITIONS: u32 = 4;
-/// What must be over long before a connection without answers would be replaced.
+/// A time limit well below the timeout at which an unresponsive connection is replaced.
 const SOON: Duration = Duration::from_secs(20);
 
-/// Of a region of two nodes, of which the client is told one. By turns each leads a shard.
+/// Starts two nodes that lead alternate shards. The client is given only the first node's address.
 async fn region(seed: u64) -> (Vec<FakeServer>, Client, Publisher) {
     let nodes = FakeServer::region(seed, PARTITIONS, 2);
     nodes[0].control.lock().placement.lead(|shard| Some(1 + u32::from(shard) % 2));
@@ -20,7 +20,7 @@ async fn region(seed: u64) -> (Vec<FakeServer>, Client, Publisher) {
     (nodes, client, publisher)
 }
 
-/// Numbered events, by turns into each partition.
+/// Sends numbered events to the partitions in turn.
 async fn send(publisher: &Publisher, numbers: std::ops::Range<u32>) -> Vec<Delivery> {
     let mut deliveries = Vec::new();
     for number in numbers {
@@ -38,7 +38,7 @@ async fn acks(deliveries: Vec<Delivery>) -> Vec<Ack> {
     acks
 }
 
-/// What is stored is `0..count`, each once, in each partition in order, and where the acknowledgements say.
+/// Asserts that every event is stored exactly once, in partition order, at its acknowledged offset.
 fn assert_stored(node: &FakeServer, acks: &[Ack]) {
     for partition in 0..PARTITIONS {
         let stored: Vec<(u64, u32)> = node
@@ -64,16 +64,16 @@ async fn every_batch_goes_straight_to_its_leader() {
     assert_stored(&nodes[0], &acks);
     let control = nodes[0].control.lock();
     assert_eq!(control.placement.passed_on, 0);
-    // Its four partitions are in shards of both.
+    // Both nodes lead some of the four partitions.
     assert_eq!(control.placement.taken.len(), 2, "{:?}", control.placement.taken);
 }
 
-/// Behind a port mapping, or with addresses of a network that the client is not in.
+/// Simulates a port mapping, or advertised addresses in a network that the client cannot reach.
 #[tokio::test]
 async fn events_do_not_wait_for_an_address_that_leads_nowhere() {
     let nodes = FakeServer::region(8, PARTITIONS, 2);
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    // Nobody answers there; or it is another node's.
+    // The first address never responds, and the second belongs to another node.
     for address in [format!("http://{}", silent.local_addr().unwrap()), nodes[0].endpoint()] {
         {
             let mut control = nodes[0].control.lock();
@@ -107,7 +107,7 @@ async fn leaders_that_move_in_the_middle_cost_a_retry_and_nothing_else() {
     let mut deliveries = Vec::new();
     for round in 0..8 {
         deliveries.extend(send(&publisher, round * 500..round * 500 + 300).await);
-        // An election: nobody leads, and that is noticed.
+        // Simulate an election, and wait until a batch is rejected for lack of a leader.
         let refused = {
             let mut control = nodes[0].control.lock();
             control.placement.lead(|_| None);
@@ -119,7 +119,7 @@ async fn leaders_that_move_in_the_middle_cost_a_retry_and_nothing_else() {
     }
     let acks = acks(deliveries).await;
     assert_stored(&nodes[0], &acks);
-    // It goes straight to the new leaders in the end.
+    // Eventually the publisher sends directly to the new leaders.
     let before = nodes[0].control.lock().placement.passed_on;
     publisher.flush().await.unwrap();
     publisher.send(Event::new("4000").to_partition(Partition(0))).await.unwrap().await.unwrap();
@@ -171,7 +171,7 @@ async fn a_subscription_goes_on_at_another_node() {
         for round in 0..4u32 {
             let deliveries = send(&publisher, published..published + 500).await;
             published += 500;
-            // In the middle of what was just sent.
+            // In the second round, kill a node halfway through the events just sent.
             while count < published {
                 if round == 1 && count == published - 250 {
                     let lives = 2 - dies as u32;

@@ -1,4 +1,4 @@
-//! The fake bus as a user's unit tests take it. That it does what a real one does is in `scenarios`.
+//! Tests of the fake bus as applications use it in unit tests. `scenarios` checks that it behaves like a real cluster.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ async fn publish(client: &Client, stream: &str, values: &[&'static str]) {
     }
 }
 
-/// So many events.
+/// Reads `events` events, starting at `from`.
 async fn read(client: &Client, stream: &str, from: StartFrom, events: usize) -> Vec<ConsumedEvent> {
     let options = ConsumerOptions { from, ..ConsumerOptions::default() };
     let mut consumer = client.consumer(stream, options).unwrap();
@@ -54,7 +54,7 @@ async fn events_are_read_as_they_were_published_and_from_where_one_likes() {
     assert!(nowhere.err().unwrap().to_string().contains("stream nowhere does not exist"));
 }
 
-/// Hours pass in no time.
+/// Runs on a paused clock, so the delays take no real time.
 #[tokio::test(start_paused = true)]
 async fn a_delayed_event_is_handled_when_its_time_has_come() {
     let client = FakeBus::new().with_stream("jobs", 1).client();
@@ -67,7 +67,7 @@ async fn a_delayed_event_is_handled_when_its_time_has_come() {
     let end = worker.run(move |job: Job| {
         stopper.stop();
         async move {
-            // Longer than its lease.
+            // Run for longer than the lease.
             tokio::time::sleep(2 * MINUTE).await;
             assert_eq!(job.tries, 1);
             Ok(())

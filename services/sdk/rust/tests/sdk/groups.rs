@@ -1,4 +1,4 @@
-//! A member of a consumer group over real sockets to a fake region, whose group the tests script.
+//! Tests of a consumer group member, over real sockets to a fake region with a scripted group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use meridian_sdk::types::{Partition, Timestamp};
 use meridian_sdk::{GroupConsumer, GroupError, GroupEvent, GroupItem, GroupOptions, Reason, SdkError};
 use parking_lot::Mutex;
 
-/// Events of a partition, in batches of three, from two origins in turns.
+/// Stores batches of three events in a partition, alternating between two origins.
 fn fill(server: &FakeServer, partition: u32, batches: u16) {
     for batch in 0..batches {
         let mut builder = BatchBuilder::new(Codec::Lz4);
@@ -25,7 +25,8 @@ fn fill(server: &FakeServer, partition: u32, batches: u16) {
     server.notify();
 }
 
-/// A stream with so many events in each of three partitions, and a group that gives its member these.
+/// Starts a region with `batches` batches in each of three partitions, and assigns the given (partition, epoch) pairs
+/// to the member.
 fn region(batches: u16, assigned: &[u32]) -> FakeServer {
     let server = FakeServer::start(1, 3);
     (0..3).for_each(|partition| fill(&server, partition, batches));
@@ -41,7 +42,7 @@ fn text(event: &GroupEvent) -> String {
     String::from_utf8(event.value.as_ref().unwrap().to_vec()).unwrap()
 }
 
-/// So many events, each once: how many of each partition.
+/// Reads `events` events, asserts that none repeats, and returns the count per partition.
 async fn read(consumer: &mut GroupConsumer, events: usize) -> BTreeMap<u32, usize> {
     let mut seen = BTreeMap::new();
     let mut counts = BTreeMap::new();
@@ -61,7 +62,7 @@ async fn a_member_handles_its_partitions_and_leaves_its_place_to_the_next() {
     assert_eq!(read(&mut consumer, 24).await, BTreeMap::from([(0, 12), (2, 12)]));
     assert_eq!(consumer.partitions(), [Partition(0), Partition(2)]);
     let stopper = consumer.stopper();
-    // In a task of its own, as services run it.
+    // Run the consumer in its own task, as services do.
     let waits = tokio::spawn(async move { (consumer.next().await, consumer) });
     stopper.stop();
     let (end, consumer) = waits.await.unwrap();
@@ -81,7 +82,7 @@ async fn who_gives_up_joining_leaves() {
     server.bus.hooks(|hooks| hooks.mutes_heartbeats = true);
     let client = client(&[server.endpoint()]);
     tokio::select! {
-        _ = client.group_consumer("s", "billing", GroupOptions::default()) => panic!("nobody has answered"),
+        _ = client.group_consumer("s", "billing", GroupOptions::default()) => panic!("the join should get no response"),
         () = server.bus.until(|hooks| !hooks.heartbeats.is_empty()) => {}
     }
     server.bus.until(|hooks| hooks.heartbeats.last().unwrap().leaves).await;
@@ -99,7 +100,7 @@ async fn new_partitions_join_those_that_are_read() {
         move |partitions| assigned.lock().extend_from_slice(partitions)
     });
     let mut consumer = join(&server, options).await;
-    // In the middle of a batch.
+    // Stop in the middle of a batch.
     assert_eq!(read(&mut consumer, 5).await, BTreeMap::from([(0, 5)]));
     server.assign(&[0, 1]);
     assert_eq!(read(&mut consumer, 19).await, BTreeMap::from([(0, 7), (1, 12)]));
@@ -113,7 +114,7 @@ async fn a_partition_goes_once_its_events_are_handled_and_committed() {
     let mut consumer = join(&server, options).await;
     read(&mut consumer, 5).await;
     server.revoke(1);
-    // The member has heard it, and holds on while the fifth event is handled.
+    // The member has received the revocation, but keeps the partition while the fifth event is being handled.
     let generation = server.group("billing").generation;
     server.bus.until(|hooks| hooks.heartbeats.last().unwrap().generation == generation).await;
     assert_eq!(server.last_heartbeat().holds.len(), 1);
@@ -144,7 +145,7 @@ async fn what_is_lost_is_not_committed() {
     consumer.commit_event(&last[&0]).await.unwrap();
     let committed = server.committed("billing", 0);
     assert_eq!(committed, last[&0].offset.0 + 1, "of one origin");
-    // Others have it before this member hears of it.
+    // Reassign partition 1 before this member is notified.
     server.assign(&[0]);
     let partitions = vec![Partition(1)];
     assert_eq!(consumer.commit_event(&last[&1]).await, Err(GroupError::Lost { partitions }));

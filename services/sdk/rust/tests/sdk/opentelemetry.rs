@@ -1,4 +1,4 @@
-//! A service that uses OpenTelemetry, or `tracing` with it: its events carry the context in which they were sent.
+//! Tests that events carry the sender's trace context, with OpenTelemetry used directly or through `tracing`.
 
 use crate::support::{FakeServer, client, small_batches};
 use meridian_sdk::{Event, Publisher, Trace};
@@ -14,7 +14,7 @@ async fn server() -> (FakeServer, Publisher) {
     (server, publisher)
 }
 
-/// The traces of all stored events.
+/// Flushes the publisher and returns the trace of each stored event.
 async fn stored(server: &FakeServer, publisher: &Publisher) -> Vec<Option<Trace>> {
     publisher.flush().await.unwrap();
     server.read(0).into_iter().map(|record| Trace::of(&record.event.headers)).collect()

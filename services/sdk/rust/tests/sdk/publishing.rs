@@ -1,4 +1,4 @@
-//! The publisher over real sockets to a fake region.
+//! Tests of the publisher, over real sockets to a fake region.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use meridian_sdk::{
 
 const PARTITIONS: u32 = 3;
 
-/// Numbered events of a few keys.
+/// Returns numbered events spread over 17 keys.
 fn events(count: u32) -> impl Iterator<Item = Event> {
     (0..count).map(|n| Event::new(format!("{{\"n\":{n}}}")).with_key(format!("key-{}", n % 17)))
 }
@@ -30,7 +30,7 @@ async fn publish(publisher: &Publisher, count: u32) -> Vec<meridian_sdk::Ack> {
     acks
 }
 
-/// Every event is stored once, where its acknowledgement says, in the order of its key.
+/// Asserts that every event is stored exactly once, at its acknowledged offset, and in order per key.
 fn assert_stored(server: &FakeServer, acks: &[meridian_sdk::Ack]) {
     let mut stored: HashMap<(u32, u64), meridian_batch::Event> = HashMap::new();
     for partition in 0..PARTITIONS {
@@ -67,7 +67,8 @@ async fn every_codec_arrives() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_cut_anywhere_lose_nothing_and_double_nothing() {
     let (mut cuts, mut duplicates) = (0, 0);
-    // How often an answer is cut off depends on the machine: at least a dozen, and more until there were enough.
+    // How often a response is cut off depends on the machine, so run at least 12 seeds and continue until there were
+    // enough.
     for seed in 0..60 {
         if seed >= 12 && cuts > 30 && duplicates > 5 {
             break;
@@ -82,7 +83,7 @@ async fn connections_cut_anywhere_lose_nothing_and_double_nothing() {
         cuts += proxy.cuts();
         duplicates += server.control.lock().duplicates;
     }
-    // Or this would show nothing.
+    // Without enough cuts and duplicates, the test would prove nothing.
     assert!(cuts > 30, "{cuts} cuts");
     assert!(duplicates > 5, "{duplicates} batches were stored before their connection was cut");
 }
@@ -105,7 +106,7 @@ async fn a_publisher_follows_its_stream_when_that_grows() {
     }
     let stored = (0..PARTITIONS).map(|partition| server.read(partition).len());
     assert_eq!((stored.sum::<usize>(), publisher.partitions()), (200, PARTITIONS));
-    // Nothing was sent since that would have told it.
+    // The publisher sends nothing between this increase and the next event, so its partition count is stale.
     grow(9).await;
     let ack = publisher.send(Event::new("new").to_partition(Partition(8))).await.unwrap().await.unwrap();
     assert_eq!((ack.lane.partition, publisher.partitions()), (Partition(8), 9));
@@ -163,7 +164,7 @@ async fn what_cannot_be_stored_says_so_and_what_follows_can() {
     let expired = publisher.send(Event::new("2")).await.unwrap().await;
     assert!(matches!(expired, Err(PublishError::ProducerExpired { stored: Stored::No, .. })), "{expired:?}");
     assert_eq!(publisher.flush().await, expired.map(|_| ()));
-    // It is not there, and the caller knows: it may be sent again, under a new session.
+    // The event is known not to be stored, so it can be resent under a new session.
     publisher.send(Event::new("2")).await.unwrap().await.unwrap();
     publisher.flush().await.unwrap();
     let values: Vec<_> = server.read(0).into_iter().map(|record| record.event.value.unwrap()).collect();

@@ -12,7 +12,7 @@ use v1::settlement::Outcome;
 
 const LEASE: Duration = Duration::from_secs(30);
 
-/// A queue with these events.
+/// Starts a region whose queue contains `events`.
 fn region(events: &[&str]) -> FakeServer {
     let server = FakeServer::start(1, 1);
     server.fill_queue("thumbnails", LEASE, events);
@@ -98,7 +98,6 @@ async fn a_stop_finishes_what_was_begun_and_gives_back_the_rest() {
     }
 }
 
-/// Tells when it is dropped.
 struct Dropped(Arc<Notify>);
 
 impl Drop for Dropped {
@@ -124,7 +123,7 @@ async fn a_function_whose_event_is_anothers_is_dropped() {
         }
     });
     let watch = async {
-        // It is extended first.
+        // Wait for two lease extensions before the lease is lost.
         server.bus.until(|hooks| hooks.settlements.len() == 2).await;
         server.bus.hooks(|hooks| hooks.loses_leases = true);
         dropped.notified().await;

@@ -1,8 +1,9 @@
-//! A program written against the first release, 0.1.0 (`f488d9d`): it writes every public struct whole, matches every enum to its
-//! end, implements every trait, and names the types of every call. Where it no longer compiles, neither do users' programs: give
-//! the client's new settings by new methods, and its new facts by new types. Only `v1` and `Reason` may grow.
+//! A source compatibility test, written against the first release, 0.1.0 (`f488d9d`). It constructs every public struct
+//! in full, matches every enum exhaustively, implements every trait and names the types of every call.
 //!
-//! It is not changed after a release; what the next one adds is added below it.
+//! If this file stops compiling, so do users' applications. Add new settings as methods and new information as types.
+//! Only `v1` and `Reason` may gain members. Do not change its use of the API after a release; append the next release's
+//! additions.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
@@ -74,7 +75,6 @@ fn event() -> Event {
     }
 }
 
-/// Where reading begins, in words.
 fn from(from: &StartFrom) -> String {
     match from {
         StartFrom::Start => "start".to_owned(),
@@ -84,7 +84,7 @@ fn from(from: &StartFrom) -> String {
     }
 }
 
-/// What came, and how far it reaches.
+/// Returns the offset that follows an item.
 fn item(item: Item) -> Offset {
     match item {
         Item::Event(ConsumedEvent {
@@ -101,7 +101,7 @@ fn item(item: Item) -> Offset {
     }
 }
 
-/// Whether another try may end otherwise.
+/// Returns whether a retry may succeed.
 fn sdk_error(error: &SdkError) -> bool {
     match error {
         SdkError::NoEndpoints | SdkError::Endpoint { endpoint: _, reason: _ } => false,
@@ -119,7 +119,7 @@ fn sdk_error(error: &SdkError) -> bool {
     }
 }
 
-/// Whether the event may be stored.
+/// Returns whether the event may have been stored, if the error says so.
 fn publish_error(error: &PublishError) -> Option<Stored> {
     match error {
         PublishError::Client(error) if sdk_error(error) => None,
@@ -218,7 +218,7 @@ fn region_status(status: &RegionStatus) -> &str {
     }
 }
 
-/// A region that a user made up.
+/// An application's own implementation of `Copies`.
 struct Made {
     damaged: Option<ReadError>,
 }
@@ -249,7 +249,7 @@ impl Copies for Made {
     }
 }
 
-/// Every call, with the types that it takes and gives. It is compiled, and not run.
+/// Calls every method with explicit argument and result types. Only its compilation matters.
 async fn calls(client: &Client, cursor: Cursor) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let _: &str = client.endpoints();
     let Latest { cursor: _, confirmed: Origin { .. } } = client.latest("orders").await?;
@@ -296,7 +296,7 @@ async fn calls(client: &Client, cursor: Cursor) -> Result<(), Box<dyn std::error
     Ok(())
 }
 
-/// What callers keep in their own types, put into maps, print, and hand to other threads.
+/// Asserts the traits that applications rely on to store, hash, print and send these types.
 fn can_be_kept() {
     fn value<T: Clone + Debug + PartialEq + Eq + Send + Sync + 'static>() {}
     fn key<T: Copy + Default + Hash + Ord>() {}
@@ -343,7 +343,7 @@ fn what_a_program_keeps_comes_back_to_it() {
     let mut cursor = Cursor::start(LANE.stream);
     cursor.set(LANE.origin, LANE.partition, Offset(4));
     let kept = cursor.to_string();
-    // As the release printed it.
+    // The text that release 0.1.0 printed for this cursor.
     assert_eq!(kept, "AQcAAAAAAAAAAQAAAAEAAgABAAAABAAAAAAAAABgp02k_ynIrg");
     assert_eq!(kept.parse(), Ok(cursor.clone()));
     assert_eq!(cursor_error(&Cursor::from_bytes(&[9; 40]).unwrap_err()), 9);
@@ -357,7 +357,7 @@ fn what_a_program_keeps_comes_back_to_it() {
     assert_eq!(item(Item::Gap(gap)), Offset(3));
 }
 
-/// Whoever chooses partitions himself must find the same ones.
+/// Applications that choose partitions themselves must get the same results as before.
 #[test]
 fn keys_stay_in_their_partitions() {
     assert_eq!(murmur2(b"ada"), 2_460_771_469);
@@ -368,10 +368,10 @@ fn keys_stay_in_their_partitions() {
 
 #[tokio::test]
 async fn errors_are_told_apart_as_before() {
-    // Nobody listens on the port that this was.
+    // The listener is dropped immediately, so nothing listens on this port.
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let client = Client::connect(vec![format!("http://127.0.0.1:{port}")], client_options()).unwrap();
-    let Err(error) = client.publisher("orders", publisher_options()).await else { panic!("nobody is there") };
+    let Err(error) = client.publisher("orders", publisher_options()).await else { panic!("expected the node to be unreachable") };
     assert_eq!(publish_error(&error), None, "{error}");
     let mut consumer = client.consumer("orders", consumer_options(StartFrom::Start)).unwrap();
     assert_eq!(consume_error(&consumer.next().await.unwrap_err()), "later");

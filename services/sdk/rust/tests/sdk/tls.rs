@@ -1,4 +1,4 @@
-//! The client over TLS, with real certificates, to a fake region behind a listener that speaks it.
+//! Tests of the client over TLS with real certificates, against a fake region behind a TLS proxy.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// People are told of what they must see to within so long.
+/// Errors that need user action must be reported within this time.
 const AT_ONCE: Duration = Duration::from_secs(2);
 
 /// A CA, with its certificate in a file.
@@ -40,7 +40,7 @@ impl Ca {
     }
 }
 
-/// Speaks TLS, and passes on what it hears.
+/// A proxy that terminates TLS in front of a fake region.
 struct Front {
     address: SocketAddr,
     tls: ServerTls,
@@ -53,7 +53,7 @@ impl Front {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, behind, accepts) = (listener.local_addr().unwrap(), region.address, tls.clone());
         let task = tokio::spawn(async move {
-            // They end with this task.
+            // Aborting this task also aborts the connections.
             let mut connections = tokio::task::JoinSet::new();
             loop {
                 let (io, from) = listener.accept().await.unwrap();
@@ -88,7 +88,7 @@ async fn events_go_and_come_over_tls() {
     let own = ca.issue("billing", &Subject::Service("billing".into()), Validity::lasting(HOUR));
     let tls = TlsOptions::default().with_ca(&ca.file);
     let tls = tls.with_certificate(own.certificate.unwrap(), own.key.unwrap());
-    // Without a scheme too: whoever names a CA means TLS.
+    // Setting a CA implies TLS, even for an endpoint without a scheme.
     let client = client(&[front.address.to_string()]).with_tls(&tls).unwrap();
 
     let publisher = client.publisher("s", PublisherOptions::default()).await.unwrap();
@@ -138,12 +138,12 @@ async fn who_is_not_taken_in_is_told_why_at_once() {
         assert!(consumer.next().await.unwrap_err().to_string().contains(why));
         assert!(begun.elapsed() < AT_ONCE, "{text}: after {:?}", begun.elapsed());
     }
-    // One node that is not to be trusted keeps nobody from the next one.
+    // An untrusted node does not stop the client from trying the next one.
     let both = client(&[elsewhere.endpoint(), good.endpoint()]).with_tls(&trusting(&ca)).unwrap();
     assert_eq!(both.admin().list_streams().await.unwrap().len(), 1);
 }
 
-/// Whatever worked until then: waiting brings no certificate back.
+/// Revocation is not retried even on a client that worked before, because waiting cannot fix it.
 #[tokio::test]
 async fn whose_certificate_is_taken_back_hears_it_at_once() {
     let (folder, region) = (TempDir::new().unwrap(), FakeServer::start(74, 1));
@@ -180,7 +180,7 @@ async fn whose_certificate_is_taken_back_hears_it_at_once() {
     for said in [reading, publishing.unwrap_err().to_string(), calling.unwrap_err().to_string()] {
         assert!(said.contains("the presented certificate is revoked"), "{said}");
     }
-    // An open connection looks at its certificate every second.
+    // An open connection rechecks its certificate every second.
     assert!(begun.elapsed() < 2 * AT_ONCE, "{:?}", begun.elapsed());
 }
 
@@ -192,11 +192,11 @@ async fn a_client_that_runs_takes_up_another_ca() {
     let client = client(&[front.endpoint()]).with_tls(&TlsOptions::default().with_ca(&ca.file)).unwrap();
     client.admin().list_streams().await.unwrap();
 
-    // In the place of the old files.
+    // This overwrites the old certificate files.
     next.server("127.0.0.1");
     assert!(front.tls.refresh().unwrap());
     std::fs::copy(&next.file, &ca.file).unwrap();
-    // A connection of its own.
+    // A consumer opens a new connection.
     let mut consumer = client.consumer("s", ConsumerOptions::default()).unwrap();
     assert!(matches!(consumer.next().await, Ok(Item::Mark(_))));
 }
@@ -226,11 +226,11 @@ async fn an_api_key_is_replaced_under_a_publisher_that_runs() {
 
     write(&path, &new);
     ask_for(&region, &new);
-    // Streams that began with the old key end.
+    // The restart ends the RPC streams that were opened with the old key.
     region.restart();
     publisher.send(Event::new("after")).await.unwrap().await.unwrap();
 
-    // Where nothing was replaced it stays refused.
+    // If the key file has not changed, the rejection is final.
     ask_for(&region, &old);
     let refused = client.with_options(ClientOptions::default()).unwrap().admin().list_streams().await;
     assert!(matches!(refused, Err(SdkError::Refused(_))), "{refused:?}");

@@ -1,4 +1,5 @@
-//! Clients of all languages read each other's batches and cursors, and send keys to the same partitions: services/sdk/vectors.
+//! Checks that clients in all languages read each other's batches and cursors, and partition keys identically, using
+//! services/sdk/vectors.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -55,7 +56,7 @@ fn cursor(lanes: &Value) -> Cursor {
     cursor
 }
 
-/// What this client makes of the events.
+/// Builds this client's test vectors from `events`.
 fn made(events: &[Event]) -> Value {
     let batch = |codec: Codec| {
         let mut builder = BatchBuilder::new(codec);

@@ -1,5 +1,5 @@
-//! Who is woken: an event that has to wait for something else is not forgotten, silence is noticed whatever else is waited
-//! for, and what is dropped leaves nothing.
+//! Tests that the publisher loses no wake-ups: waiting events are eventually sent, unresponsive nodes are detected, and
+//! dropped publishers leak no connections.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use meridian_sdk::types::Partition;
 use meridian_sdk::{Event, PublishError, PublisherOptions};
 use tokio::time::{sleep, timeout};
 
-/// Longer than any of this takes, and less than the timers that would hide that nobody was woken.
+/// Longer than any step takes, but shorter than the timers that would mask a missed wake-up.
 const SOON: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -21,7 +21,7 @@ async fn an_event_after_its_session_was_forgotten_gets_another() {
     let expired = publisher.send(Event::new("2")).await.unwrap().await;
     assert!(matches!(expired, Err(PublishError::ProducerExpired { .. })), "{expired:?}");
     publisher.flush().await.unwrap_err();
-    // Every timer that was set has fired.
+    // Wait until every pending timer has fired.
     sleep(Duration::from_secs(3)).await;
     let delivery = publisher.send(Event::new("2")).await.unwrap();
     timeout(SOON, delivery).await.unwrap().unwrap();
@@ -70,7 +70,7 @@ async fn silence_is_noticed_after_a_new_session() {
         let delivery = publisher.send(Event::new("2")).await.unwrap();
         sleep(Duration::from_millis(700)).await;
         server.faults(Faults::default());
-        timeout(SOON, delivery).await.unwrap_or_else(|_| panic!("seed {seed}: nobody noticed")).unwrap();
+        timeout(SOON, delivery).await.unwrap_or_else(|_| panic!("seed {seed}: the unresponsive node was not detected")).unwrap();
     }
 }
 
@@ -87,10 +87,10 @@ async fn dropped_publishers_leave_no_connection() {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(SOON, left).await.expect("the client's own connection is left, and no publisher's");
+    timeout(SOON, left).await.expect("only the client's own connection should remain");
 }
 
-/// Connections to a port of the loopback.
+/// Counts the established TCP connections to a loopback port.
 fn established(port: u16) -> usize {
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let to = format!("0100007F:{port:04X}");

@@ -1,4 +1,4 @@
-//! In which form an invoice is handed out, and where it goes.
+//! Selects the output format and destination of an invoice, and writes it.
 
 use std::io::{IsTerminal as _, stdout};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use meridian_terminal::output;
 use super::{page, which};
 use crate::asking::{Name, about};
 
-/// What is to be made of an invoice.
+/// Output options for an invoice.
 #[derive(Debug, clap::Args)]
 pub struct Form {
     /// Output format. `focus` is CSV that follows the FinOps Open Cost and Usage Specification (FOCUS).
@@ -71,7 +71,7 @@ impl Form {
         }
     }
 
-    /// Asks for an invoice, and hands it out.
+    /// Fetches an invoice and writes it in the selected format.
     pub async fn hand_out(&self, admin: &Admin, named: &v1::InvoiceRef) -> Outcome {
         let format = self.format(stdout().is_terminal())?;
         let v1::GetInvoiceResponse { invoice, credit_notes, file, .. } =
@@ -93,7 +93,7 @@ impl Form {
         self.write(format, &invoice, &credit_notes, &file)
     }
 
-    /// Hands out an invoice that was computed here.
+    /// Renders and writes an invoice that was computed locally.
     pub fn render(&self, invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Outcome {
         let format = self.format(stdout().is_terminal())?;
         let file = meridian_invoice::render(invoice, format).map(|file| file.bytes).unwrap_or_default();

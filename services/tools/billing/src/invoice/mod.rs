@@ -1,4 +1,4 @@
-//! `meridian invoice`: drafts, sealed invoices, and credit notes.
+//! Implements `meridian invoice`, which manages drafts, sealed invoices and credit notes.
 
 pub mod form;
 pub mod page;
@@ -18,7 +18,7 @@ use self::which::Which;
 use super::asking::{Asked, Name, Sure, about, check_listed, failure};
 use super::words;
 
-/// What to do with invoices.
+/// Subcommands of `meridian invoice`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Show an organisation's draft invoice for a month, or the sealed invoice if there is one.
@@ -44,7 +44,7 @@ pub enum Command {
     Explain(proof::Explain),
 }
 
-/// `invoice preview`.
+/// Arguments for `invoice preview`.
 #[derive(Debug, Args)]
 pub struct Preview {
     /// Name of the organisation.
@@ -62,7 +62,7 @@ pub struct Preview {
     asked: Asked,
 }
 
-/// `invoice seal`.
+/// Arguments for `invoice seal`.
 #[derive(Debug, Args)]
 pub struct Seal {
     /// Organisation to invoice. Default: all organisations that have a rate card.
@@ -88,7 +88,7 @@ pub struct Seal {
     asked: Asked,
 }
 
-/// `invoice list`.
+/// Arguments for `invoice list`.
 #[derive(Debug, Args)]
 pub struct List {
     /// List only the invoices of this organisation.
@@ -103,7 +103,7 @@ pub struct List {
     asked: Asked,
 }
 
-/// `invoice show`.
+/// Arguments for `invoice show`.
 #[derive(Debug, Args)]
 pub struct Show {
     #[command(flatten)]
@@ -114,7 +114,7 @@ pub struct Show {
     asked: Asked,
 }
 
-/// `invoice credit`.
+/// Arguments for `invoice credit`.
 #[derive(Debug, Args)]
 pub struct Credit {
     #[command(flatten)]
@@ -137,7 +137,6 @@ pub struct Credit {
     asked: Asked,
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Preview(Preview { organisation, month, is_final, form, asked }) => {
@@ -147,7 +146,7 @@ pub async fn run(command: Command) -> Outcome {
             } else {
                 form.hand_out(&admin, &named).await?
             };
-            // A sealed invoice lacks what came later, and cost knows how much that is.
+            // A sealed invoice excludes usage that was recorded later. The cost API reports how much that is.
             let request = v1::GetCostRequest { organisation, month: named.month, ..Default::default() };
             let left_out = admin.cost(request).await.map(|cost| cost.left_out).unwrap_or_default();
             left_out.iter().for_each(|why| eprintln!("not included: {}", human::plain(why)));

@@ -1,4 +1,4 @@
-//! Invoices as a terminal shows them, and as JSON. Pure.
+//! Formats invoices as terminal text and as JSON. Performs no I/O.
 
 use meridian_sdk::v1::{self, invoice};
 use meridian_terminal::output::Page;
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::words;
 
-/// `INV-000001`, or that it has no number.
+/// Returns a title with the invoice's number (or "draft"), organisation and month.
 pub fn title(invoice: &v1::Invoice) -> String {
     let v1::Invoice { number, organisation, month, .. } = invoice;
     let what = match invoice.kind() {
@@ -24,7 +24,7 @@ pub fn title(invoice: &v1::Invoice) -> String {
     human::plain(&format!("{what} of {organisation} for {month}"))
 }
 
-/// All of one, with its credit notes.
+/// Formats a full invoice with its credit notes.
 pub fn whole(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page {
     let mut page = Page::default();
     page.line(title(invoice));
@@ -66,7 +66,6 @@ pub fn whole(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page {
     page
 }
 
-/// Adds a table of lines.
 pub fn lines(page: &mut Page, lines: &[v1::InvoiceLine], currency: &str) {
     let rows = lines.iter().cloned().map(|line| {
         vec![
@@ -91,7 +90,7 @@ pub fn lines(page: &mut Page, lines: &[v1::InvoiceLine], currency: &str) {
     table::add(page, &columns, rows);
 }
 
-/// A row for each.
+/// Formats a table with one row per invoice.
 pub fn listed(invoices: &[v1::Invoice]) -> Page {
     let rows = invoices.iter().cloned().map(|row| {
         let sealed = moment::text(row.sealed_at_ms);
@@ -109,12 +108,12 @@ pub fn listed(invoices: &[v1::Invoice]) -> Page {
     table::page(&columns, rows)
 }
 
-/// `KIND_CREDIT_NOTE` as `credit_note`.
+/// Converts a protobuf enum name such as `KIND_CREDIT_NOTE` to `credit_note`.
 fn kind(name: &str) -> String {
     name.trim_start_matches("KIND_").to_lowercase()
 }
 
-/// What a list has of one.
+/// Returns the invoice fields that appear in a list, as JSON.
 pub fn summary_json(invoice: &v1::Invoice) -> Value {
     json!({
         "number": invoice.number, "kind": kind(invoice.kind().as_str_name()), "organisation": invoice.organisation,
@@ -124,7 +123,7 @@ pub fn summary_json(invoice: &v1::Invoice) -> Value {
     })
 }
 
-/// All of one, with its credit notes.
+/// Returns a full invoice with its credit notes as JSON.
 pub fn whole_json(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Value {
     let tenant = |row: &v1::InvoiceTenant| json!({ "id": row.id, "name": row.name, "labels": row.labels, "amount": row.amount });
     let lane = |lane: &v1::UsageCutLane| json!({ "origin": lane.origin.map(origin_json), "end": lane.end });
@@ -136,12 +135,11 @@ pub fn whole_json(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Value 
     whole
 }
 
-/// Whose lane of system/usage it is.
+/// Returns the origin of a `system/usage` lane as JSON.
 pub fn origin_json(origin: v1::Origin) -> Value {
     json!({ "region": origin.region, "incarnation": origin.incarnation })
 }
 
-/// One line.
 pub fn line_json(line: &v1::InvoiceLine) -> Value {
     let shares = line.shares.iter().map(
         |share| json!({ "tenant_id": share.tenant_id, "counted": share.counted, "amount": share.amount }),

@@ -1,4 +1,5 @@
-//! `invoice replay` and `invoice explain`. They compute here, from the stream, so that no node's word has to be taken for a bill.
+//! Implements `invoice replay` and `invoice explain`. Both compute locally from the usage stream by default, so an
+//! invoice can be verified without trusting a node.
 
 use clap::Args;
 use meridian_access::Permission;
@@ -17,7 +18,7 @@ use super::page;
 use super::which::{self, Which};
 use crate::asking::{Asked, failure};
 
-/// Who computes, and for whom.
+/// Options shared by `invoice replay` and `invoice explain`.
 #[derive(Debug, Args)]
 struct How {
     /// Recompute the invoice on a node instead of locally. Use this if you cannot read system/usage, for example as an organisation
@@ -34,7 +35,7 @@ struct How {
     asked: Asked,
 }
 
-/// `invoice replay`.
+/// Arguments for `invoice replay`.
 #[derive(Debug, Args)]
 pub struct Replay {
     #[command(flatten)]
@@ -43,7 +44,7 @@ pub struct Replay {
     how: How,
 }
 
-/// `invoice explain`.
+/// Arguments for `invoice explain`.
 #[derive(Debug, Args)]
 pub struct Explain {
     #[command(flatten)]
@@ -61,7 +62,8 @@ pub struct Explain {
     how: How,
 }
 
-/// Who may see an invoice need not be allowed to read all tenants' usage.
+/// Checks that the caller can read the usage stream. Access to an invoice does not imply access to the usage of all
+/// tenants.
 async fn check_may_read(client: &Client) -> Result<(), Failure> {
     let stream = format!("{}/{USAGE_STREAM}", TenantName::system());
     if client
@@ -80,7 +82,7 @@ async fn check_may_read(client: &Client) -> Result<(), Failure> {
     Err(Failure { exit: Exit::Refused, message })
 }
 
-/// The books as they were when the invoice was drafted.
+/// Rebuilds the ledger as it was when the invoice was drafted.
 async fn books(
     client: &Client,
     invoice: &v1::Invoice,
@@ -90,7 +92,7 @@ async fn books(
     meridian_sinks::fold(client, Some(&cut), watch).await.map_err(crate::sink::to_failure)
 }
 
-/// Runs the command.
+/// Runs `invoice replay`.
 pub async fn replay(Replay { which, how }: Replay) -> Outcome {
     let client = how.asked.client_in(how.region.clone())?;
     let admin = client.admin();
@@ -130,7 +132,7 @@ fn replayed(sealed: &v1::Invoice, checked: &v1::CheckInvoiceResponse, at_node: b
     page
 }
 
-/// Runs the command.
+/// Runs `invoice explain`.
 pub async fn explain(Explain { which, line, limit, after, how }: Explain) -> Outcome {
     let client = how.asked.client_in(how.region.clone())?;
     let (admin, named) = (client.admin(), which.named());
@@ -145,7 +147,8 @@ pub async fn explain(Explain { which, line, limit, after, how }: Explain) -> Out
         admin.line_frames(request).await.map_err(failure)?
     } else {
         check_may_read(&client).await?;
-        // Twice, and not all kept in memory: only the whole books say whose a frame is.
+        // Only the complete ledger shows which organisation a frame belongs to. Read the stream twice instead of
+        // keeping all frames in memory.
         let whole = books(&client, &invoice, &mut |_| {}).await?;
         let mut explanation =
             Explanation::new(&whole, &invoice, &request).map_err(|error| failure(error.into()))?;
@@ -160,7 +163,7 @@ pub async fn explain(Explain { which, line, limit, after, how }: Explain) -> Out
     Ok(if sums_up(&found) { Exit::Ok } else { Exit::NotSo })
 }
 
-/// A line that is of no meter, as a credit, has no frames.
+/// Returns whether the frames sum to the line's quantity. A line without a meter, such as a credit, has no frames.
 fn sums_up(found: &v1::ListLineFramesResponse) -> bool {
     let is_none = |counted: &str| ["", "0"].contains(&counted);
     found.line.as_ref().is_some_and(|line| {
@@ -180,7 +183,7 @@ fn explained(invoice: &v1::Invoice, found: &v1::ListLineFramesResponse) -> Page 
     }
     let unit = line.meter.parse::<meridian_rating::Meter>().map_or("counted", |meter| meter.unit());
     let rows = found.frames.iter().cloned().map(|frame| {
-        // What no frame adds, as a day that went to another organisation, has no place in the stream.
+        // A row that no frame contributed, such as a day moved to another organisation, has no stream position.
         let place = frame.origin.map(|origin| {
             let past =
                 if origin.incarnation > 1 { format!("@{}", origin.incarnation) } else { String::new() };

@@ -1,4 +1,4 @@
-//! Which invoice is meant: one by its number, or an organisation's for a month.
+//! Selects an invoice by its number, or by organisation and month.
 
 use meridian_rating::Month;
 use meridian_sdk::v1::get_invoice_request::Format;
@@ -8,7 +8,7 @@ use meridian_terminal::exit::Failure;
 use crate::asking::{Name, about};
 use crate::words;
 
-/// One invoice.
+/// Arguments that identify an invoice.
 #[derive(Debug, clap::Args)]
 pub struct Which {
     /// Invoice or credit note number, such as INV-000001 or CN-000001. You can also give an organisation's name, and
@@ -21,7 +21,8 @@ pub struct Which {
 }
 
 impl Which {
-    /// As a request names it. With a month it is an organisation, whatever it looks like.
+    /// Converts the arguments to a request reference. With `--month`, the argument is always treated as an organisation
+    /// name.
     pub fn named(&self) -> v1::InvoiceRef {
         match number(&self.invoice).filter(|_| self.month.is_none()) {
             Some(number) => v1::InvoiceRef { number, ..Default::default() },
@@ -30,7 +31,7 @@ impl Which {
     }
 }
 
-/// An organisation's invoice for a month.
+/// Returns a reference to an organisation's invoice for a month.
 pub fn of_month(organisation: &str, month: Option<Month>) -> v1::InvoiceRef {
     v1::InvoiceRef {
         number: String::new(),
@@ -39,14 +40,14 @@ pub fn of_month(organisation: &str, month: Option<Month>) -> v1::InvoiceRef {
     }
 }
 
-/// `inv-7` is INV-000007.
+/// Normalises an invoice or credit note number, such as `inv-7` to `INV-000007`.
 fn number(text: &str) -> Option<String> {
     let (kind, digits) = text.split_once('-')?;
     let kind = ["INV", "CN"].into_iter().find(|known| known.eq_ignore_ascii_case(kind))?;
     Some(format!("{kind}-{:06}", digits.parse::<u64>().ok()?))
 }
 
-/// Asks for it.
+/// Fetches an invoice in the given format.
 pub async fn fetch(
     admin: &Admin,
     named: &v1::InvoiceRef,
@@ -55,7 +56,7 @@ pub async fn fetch(
     about(admin, [Name::Organisation(&named.organisation)], admin.invoice(named.clone(), format).await).await
 }
 
-/// The same, where a draft will not do.
+/// Fetches an invoice, and fails if it is still a draft.
 pub async fn sealed(admin: &Admin, named: &v1::InvoiceRef) -> Result<v1::Invoice, Failure> {
     let invoice = fetch(admin, named, Format::Unspecified).await?.invoice.unwrap_or_default();
     if invoice.number.is_empty() {

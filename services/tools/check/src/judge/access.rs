@@ -9,14 +9,14 @@ use meridian_terminal::{human, moment};
 use super::super::facts::{Facts, NodeFacts};
 use super::super::finding::{Check, Finding, Verdict};
 
-/// So long a certificate is to be good yet: as long as the alert rule has it.
+/// Remaining certificate lifetime below which the check warns. Matches the alert rule.
 const GOOD: Duration = Duration::from_secs(7 * 24 * 3600);
 const ENDS: Duration = Duration::from_secs(24 * 3600);
 
 pub fn judge_certificates(facts: &Facts) -> Vec<Finding> {
     let judge = |node: &NodeFacts| {
         let condition = node.condition()?;
-        // By the node's own clock, as it is the one that counts there.
+        // Use the node's own clock, since the node validates certificates against it.
         let now = condition.answered_at_ms;
         // An expired certificate is refused too, and has its own finding.
         let is_refused = |end: &&CertificateEnd| !end.refusal.is_empty() && end.expires_at_ms > now;
@@ -89,7 +89,7 @@ pub fn judge_listeners(facts: &Facts) -> Vec<Finding> {
     facts.nodes.iter().flat_map(judge).collect()
 }
 
-/// What is open to whom it should not be.
+/// Returns the verdict, message, advice and manual link for each insecure setting.
 fn open(settings: &NodeConfig) -> Vec<(Verdict, String, &'static str, &'static str)> {
     let NodeConfig { listen, tls, auth, raft, .. } = settings;
     let is_reached = |listener: &str| {
@@ -120,7 +120,7 @@ fn open(settings: &NodeConfig) -> Vec<(Verdict, String, &'static str, &'static s
         ));
     }
     if is_reached("peer") && !tls.encrypts("peer") {
-        // One that is on the way to TLS still takes all.
+        // A node that is migrating to TLS still accepts plaintext connections.
         let (verdict, found) = match tls.peers() {
             Some(PeerMode::Allow | PeerMode::Prefer) => {
                 (Verdict::Warning, "the peer listener also accepts plaintext connections")

@@ -1,4 +1,4 @@
-//! Whether clocks agree. Each is compared with that in the middle, which most are near.
+//! Checks clock skew by comparing each node's clock with the median clock.
 
 use std::time::Duration;
 
@@ -7,9 +7,9 @@ use meridian_terminal::human;
 use super::super::facts::{ClockReading, Facts, NodeFacts};
 use super::super::finding::{Check, Finding, above};
 
-/// So far apart they may be. Times of events, and ages, are wrong by that.
+/// Skew at which the check warns. Event timestamps and ages are wrong by this much.
 const APART: Duration = Duration::from_secs(1);
-/// With this, certificates and API keys begin and end at other times too.
+/// Skew that also affects when certificates and API keys become valid and expire.
 const FAR_APART: Duration = Duration::from_secs(60);
 
 pub fn judge(facts: &Facts) -> Vec<Finding> {
@@ -33,7 +33,7 @@ fn compare(
     let ahead = clock.ahead_ms.saturating_sub(standard.ahead_ms);
     let unsure = clock.unsure_ms.saturating_add(standard.unsure_ms);
     let apart = Duration::from_millis(ahead.unsigned_abs());
-    // What may come from the way there is not held against it.
+    // Do not count skew that network delay could explain.
     let at_least = apart.saturating_sub(Duration::from_millis(unsure));
     let found = format!(
         "clock is {} {} node {} (uncertainty {})",

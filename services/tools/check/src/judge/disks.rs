@@ -1,4 +1,4 @@
-//! How long disks take to sync, how full they are, and whether what they hold is whole.
+//! Checks disk sync latency, free space and data integrity.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use meridian_terminal::human;
 use super::super::facts::{Facts, NodeFacts};
 use super::super::finding::{Check, Finding, Verdict, above};
 
-/// Each publish waits for a sync. So long may one in a hundred take.
+/// The p99 sync latency at which the check warns. Every publish waits for a sync.
 const SYNC: Duration = Duration::from_millis(10);
 const SLOW_SYNC: Duration = Duration::from_millis(100);
-/// Of a disk so much may be used, in percent.
+/// Disk usage at which the check warns.
 const USED: u64 = 80;
 const FULL: u64 = 95;
-/// So soon a disk may not be full.
+/// The check warns if a disk is estimated to be full within this time.
 const SOON: Duration = Duration::from_secs(3 * 24 * 3600);
 const AT_ONCE: Duration = Duration::from_secs(4 * 3600);
 
@@ -49,7 +49,6 @@ fn space(node: &NodeFacts) -> Option<Finding> {
     let usage = node.told()?.answer.usage.as_ref().filter(|usage| usage.disk_bytes > 0)?;
     let used = 100 - usage.disk_free_bytes.saturating_mul(100) / usage.disk_bytes;
     let full_in = usage.full_in_ms.map(Duration::from_millis);
-    // Less time is worse.
     let soon = match full_in {
         Some(left) if left < AT_ONCE => Verdict::Problem,
         Some(left) if left < SOON => Verdict::Warning,

@@ -1,4 +1,4 @@
-//! Whether each region keeps up with the others: now, and if as much is published as in the busiest moment of the last hour.
+//! Checks that mirroring keeps up, both now and at the peak publish rate of the last hour.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use meridian_terminal::human;
 use super::super::facts::Facts;
 use super::super::finding::{Check, Finding, Verdict};
 
-/// A copy that is further behind and comes no nearer does not keep up.
+/// A mirror that lags by this much and is not catching up is a problem.
 const BEHIND: Duration = Duration::from_secs(60);
-/// Of what a link can carry so much may be needed.
+/// Fraction of a link's capacity at which the check warns.
 const NEEDED: f64 = 0.7;
 
 pub fn judge(facts: &Facts) -> Vec<Finding> {
     let links = facts.world.links.iter();
-    // What a silent region does is told of the region.
+    // Links of an unreachable region are covered by that region's own finding.
     let known = links.filter(|link| facts.speaks(&link.origin) && facts.speaks(&link.region));
     known.filter_map(|link| judge_link(facts, link)).collect()
 }
@@ -64,7 +64,7 @@ fn judge_link(facts: &Facts, link: &WorldLink) -> Option<Finding> {
     })
 }
 
-/// What a link has to carry, and can, in bytes a second.
+/// The peak publish rate and the estimated capacity of a link, in bytes per second.
 struct Load {
     needed: f64,
     carried: f64,
@@ -78,7 +78,7 @@ impl Load {
         let needed = samples.flatten().map(|rate| rate.bytes).fold(0.0, f64::max);
         let round_trip = Duration::from_micros(link.link.as_ref()?.round_trip_us?);
         let nodes = facts.in_use(&link.region).filter_map(|node| node.settings());
-        // Each node has a line of its own for what it leads. With losses half of the credit is on its way.
+        // Each node has its own connection for the shards it leads. With packet loss, half of the credit is in flight.
         let credit: f64 = nodes.map(|settings| settings.limits.link_credit_bytes.0 as f64 / 2.0).sum();
         let carried = credit / round_trip.max(Duration::from_micros(1)).as_secs_f64();
         (credit > 0.0).then_some(Self { needed, carried, round_trip })

@@ -1,6 +1,6 @@
-//! What the facts come to. Pure: the same facts, the same findings.
+//! Evaluates the collected facts and produces findings. The same facts always give the same findings.
 //!
-//! Each file judges what belongs together, and each limit stands in its file, at its top.
+//! Each submodule contains related checks and defines their thresholds at the top.
 
 mod access;
 mod clocks;
@@ -19,7 +19,7 @@ use meridian_connect::names::is_local;
 use super::facts::Facts;
 use super::finding::{Check, Finding, Verdict};
 
-/// Judges all that is known of a cluster, in the order of the checks, but for what is to be skipped.
+/// Runs all checks in order, and omits the findings of those in `skip`.
 pub fn judge(facts: &Facts, skip: &[Check]) -> Vec<Finding> {
     let works = [nodes::judge, shards::judge, links::judge, disks::judge_data];
     let lasts = [
@@ -39,7 +39,7 @@ pub fn judge(facts: &Facts, skip: &[Check]) -> Vec<Finding> {
     };
     let mut findings = of(&works);
     if is_for_development(facts) && !skip.contains(&Check::Development) {
-        // Whatever else speaks against production there follows from this.
+        // All other readiness findings would only be consequences of this one.
         findings.insert(0, development());
     } else {
         findings.extend(of(&lasts));
@@ -48,7 +48,7 @@ pub fn judge(facts: &Facts, skip: &[Check]) -> Vec<Finding> {
     findings
 }
 
-/// Whether all nodes advertise addresses that lead to them on their own machine alone, as those of `meridian dev` do.
+/// Returns whether all nodes advertise local-only addresses, as those of `meridian dev` do.
 fn is_for_development(facts: &Facts) -> bool {
     !facts.nodes.is_empty() && facts.nodes.iter().all(|node| is_local(&node.row.endpoint))
 }

@@ -1,4 +1,4 @@
-//! Whether regions and nodes answer, and are in use.
+//! Checks that regions and nodes are reachable and in service.
 
 use super::super::facts::{Facts, NodeFacts, Silence};
 use super::super::finding::{Check, Finding, Verdict};
@@ -19,7 +19,7 @@ pub fn judge(facts: &Facts) -> Vec<Finding> {
 fn node(node: &NodeFacts) -> Option<Finding> {
     use Verdict::{Ok, Problem, Warning};
     let (verdict, found, advice, manual) = match &node.told {
-        // That is told of the region.
+        // An unreachable region has its own finding.
         Err(Silence::OfRegion) => return None,
         Err(silence @ (Silence::Dead | Silence::Because(_))) => (
             Problem,
@@ -36,7 +36,7 @@ fn node(node: &NodeFacts) -> Option<Finding> {
             "Upgrade the node so that it can be checked",
             "docs/operate/upgrading.md#upgrading",
         ),
-        // Only the node itself knows.
+        // Only the node itself knows that it is cut off.
         Result::Ok(told) if told.answer.node.as_ref().is_some_and(|own| own.cut_off) => (
             Problem,
             "running, but cannot reach a cluster leader".to_owned(),

@@ -1,11 +1,11 @@
-//! Whether a node comes near the bounds of its process and its machine.
+//! Checks whether a node is close to its open file limit or could exceed the machine's memory.
 
 use meridian_terminal::human;
 
 use super::super::facts::{Facts, NodeFacts};
 use super::super::finding::{Check, Finding, Verdict, above};
 
-/// Of the files that a node may have open so many may be, in percent.
+/// Share of the open file limit at which the check warns.
 const OPEN: u64 = 80;
 const TOO_MANY_OPEN: u64 = 95;
 const MANUAL: &str = "docs/operate/sizing.md#memory-and-open-files";

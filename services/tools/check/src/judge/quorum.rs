@@ -1,4 +1,4 @@
-//! What may fail before a region takes no more events, or the catalog no more changes.
+//! Checks how many failures each region and the catalog can tolerate.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ pub fn judge(facts: &Facts) -> Vec<Finding> {
     findings
 }
 
-/// Of how many nodes a region is.
+/// Checks that the region has enough nodes to tolerate a failure.
 fn nodes(facts: &Facts, region: &str) -> Finding {
     let count = facts.in_use(region).count();
     let is_alone = facts.world.regions.len() == 1;
@@ -53,7 +53,7 @@ fn nodes(facts: &Facts, region: &str) -> Finding {
         .advise("Run three nodes to tolerate the failure of one", CHOICES)
 }
 
-/// How many replicas it keeps. With one or two nodes, that has been told.
+/// Checks the region's replication factor. Skipped below three nodes, which `check_node_count` already reports.
 fn replicas(facts: &Facts, region: &str) -> Option<Finding> {
     let nodes = facts.in_use(region).count();
     let kept = facts.region(region)?.topology.replication as usize;
@@ -82,7 +82,7 @@ fn replicas(facts: &Facts, region: &str) -> Option<Finding> {
     )
 }
 
-/// Whether nodes of a region share a machine.
+/// Warns if several nodes of a region run on the same host.
 fn machines(facts: &Facts, region: &str) -> Option<Finding> {
     let mut machines: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
     for NodeFacts { row, .. } in facts.in_use(region).filter(|node| !node.row.endpoint.is_empty()) {
@@ -100,7 +100,7 @@ fn machines(facts: &Facts, region: &str) -> Option<Finding> {
     )
 }
 
-/// Whether the catalog outlives each region.
+/// Checks that the catalog keeps its quorum after the loss of any one region.
 fn catalog(facts: &Facts) -> Option<Finding> {
     let voters = &facts.world.catalog_voters;
     if voters.is_empty() {

@@ -1,4 +1,5 @@
-//! Whether all nodes run the same version, and whether their settings fit each other and the distance between regions.
+//! Checks that all nodes run the same version, and that their settings are consistent and suit the latency between
+//! regions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +32,7 @@ pub fn judge_versions(facts: &Facts) -> Vec<Finding> {
     findings
 }
 
-/// The nodes that keep the cluster from what the others know.
+/// Reports the nodes that hold the cluster at a lower feature level than the others support.
 fn held_back(facts: &Facts) -> Option<Finding> {
     let levels =
         || facts.nodes.iter().filter_map(|node| Some((node.row.id, node.condition()?.max_feature_level)));
@@ -58,7 +59,7 @@ pub fn judge(facts: &Facts) -> Vec<Finding> {
     findings
 }
 
-/// What all nodes of a region must agree on.
+/// Checks that all nodes of a region have the same `[placement]` settings.
 fn placement(facts: &Facts, region: &str) -> Option<Finding> {
     let mut nodes = facts.in_use(region).filter_map(|node| Some((node.row.id, &node.settings()?.placement)));
     let (first, placement) = nodes.next()?;
@@ -88,7 +89,7 @@ fn simulated(node: &NodeFacts) -> Option<Finding> {
     (longest > Duration::ZERO).then(finding)
 }
 
-/// Whether a node gives the catalog's voters time to answer over the longest line.
+/// Checks that the node's election timeout is long enough for the slowest link between regions.
 fn elections(facts: &Facts, node: &NodeFacts) -> Option<Finding> {
     let set = node.settings()?.raft.election_min;
     let links = facts.world.links.iter().filter_map(|link| link.link.as_ref()?.round_trip_us);

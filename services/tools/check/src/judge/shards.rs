@@ -1,4 +1,4 @@
-//! Whether each region's shards, and its copies of others', have leaders and all their replicas.
+//! Checks that every shard in a region, including mirrors, has a leader and all its replicas.
 
 use meridian_sdk::v1::Shard;
 use meridian_terminal::human;

@@ -1,4 +1,4 @@
-//! A cluster at which nothing is to be found, and what is found after each change to it.
+//! Tests that apply one change at a time to a healthy cluster and compare the findings.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 const NOW: u64 = 1_800_000_000_000;
 const DAY: u64 = 24 * 3_600_000;
 
-/// As they are after `docs/operate/security.md`, with three nodes in each region.
+/// Returns node settings secured as described in `docs/operate/security.md`.
 fn settings(id: u32, region: &str) -> NodeConfig {
     let entry = |(number, name): (usize, &&str)| format!("{{ id = {}, name = \"{name}\" }}", number + 1);
     let regions: Vec<String> = REGIONS.iter().enumerate().map(entry).collect();
@@ -76,7 +76,7 @@ fn node(id: u32, region: &str) -> NodeFacts {
     NodeFacts { row, told: Ok(Told { answer, settings: Some(settings(id, region)), clock }) }
 }
 
-/// Three regions of three nodes each, and nothing to be found.
+/// Returns the facts of three regions with three nodes each, which pass all checks.
 fn sound() -> Facts {
     let nodes: Vec<NodeFacts> =
         (1..=9).zip(REGIONS.iter().cycle()).map(|(id, region)| node(id, region)).collect();
@@ -122,14 +122,14 @@ fn sound() -> Facts {
     }
 }
 
-/// A check, how bad it is, the node or region, and what is said.
+/// A finding as (check, verdict, node or region, message).
 type Found = (Check, Verdict, String, String);
-/// The same, with a part of what is said.
+/// Like `Actual`, but with a substring of the message.
 type Expected = (Check, Verdict, &'static str, &'static str);
-/// A change to a sound cluster, and all that is found then.
+/// A change to a healthy cluster, and all findings that it must produce.
 type Case = (fn(&mut Facts), &'static [Expected]);
 
-/// What is not fine.
+/// Returns the warnings and problems for `facts`.
 fn found(facts: &Facts) -> Vec<Found> {
     let place = |finding: &Finding| match (finding.node, &finding.region) {
         (Some(node), _) => node.to_string(),
@@ -155,7 +155,7 @@ fn set(facts: &mut Facts, node: usize) -> &mut NodeConfig {
     told(facts, node).settings.as_mut().unwrap()
 }
 
-/// Leaves so many nodes of a region.
+/// Reduces a region to `size` nodes.
 fn shrink(facts: &mut Facts, region: &str, to: usize) {
     let mut left = to;
     facts.nodes.retain(|node| {
@@ -227,14 +227,14 @@ const CASES: &[Case] = &[
             facts.world.links[0].state = State::CatchingUp.into();
             let backlog = Backlog { events: 9, oldest_ms: 300_000, ..Backlog::default() };
             facts.world.links[0].link.as_mut().unwrap().backlog = Some(backlog);
-            // This one comes nearer.
+            // This link is catching up, so it produces no finding.
             facts.world.links[1] =
                 WorldLink { caught_up_in_ms: Some(9), region: "ap".into(), ..facts.world.links[0].clone() };
         },
         &[(Check::Links, Problem, "eu", "the mirror of us is 5 min behind and is not catching up")],
     ),
     (
-        // 32 MiB in each round trip of each of three nodes.
+        // Each of the three nodes can transfer 32 MiB per round trip.
         |facts| facts.world.regions[0].history[0].published = Some(Rate { events: 1.0, bytes: 1e9 }),
         &[
             (
@@ -328,7 +328,7 @@ const CASES: &[Case] = &[
         |facts| {
             told(facts, 0).clock = Some(ClockReading { ahead_ms: 5_700, unsure_ms: 10 });
             told(facts, 1).clock = Some(ClockReading { ahead_ms: -100_000, unsure_ms: 10 });
-            // It may be the way there.
+            // Network delay could explain this offset.
             told(facts, 2).clock = Some(ClockReading { ahead_ms: 2_000, unsure_ms: 600 });
         },
         &[
@@ -420,7 +420,7 @@ const CASES: &[Case] = &[
         ],
     ),
     (
-        // What else speaks against production there follows from it, but for what does not work.
+        // A development cluster suppresses the readiness findings, but not the health findings.
         |facts| {
             facts.nodes.iter_mut().for_each(|node| node.row.endpoint = "http://127.0.0.1:7401".into());
             set(facts, 0).auth.required = false;

@@ -1,4 +1,4 @@
-//! Changes the text of `contexts.toml`, and leaves as they are the comments, the order and the rest that its user has written.
+//! Edits the text of `contexts.toml` while preserving the user's comments, ordering and formatting.
 
 use meridian_sdk::settings::contexts::{CONTEXT_KEYS, Context, ContextName, Contexts};
 use toml_edit::{DocumentMut, Item, Table, TableLike, TomlError, Value};
@@ -6,10 +6,10 @@ use toml_edit::{DocumentMut, Item, Table, TableLike, TomlError, Value};
 const CURRENT: &str = "current";
 const CONTEXTS: &str = "contexts";
 
-/// The text that says `after`, from that which says `before`.
+/// Applies the differences between `before` and `after` to `text`.
 ///
 /// # Errors
-/// What is wrong with the text.
+/// Fails if `text` is not valid TOML.
 pub(super) fn edit(text: &str, before: &Contexts, after: &Contexts) -> Result<String, TomlError> {
     let mut file: DocumentMut = text.parse()?;
     if before.current != after.current {
@@ -35,16 +35,16 @@ pub(super) fn edit(text: &str, before: &Contexts, after: &Contexts) -> Result<St
     Ok(file.to_string())
 }
 
-/// The contexts, however they are written.
+/// Returns the `contexts` table, whether standard or inline, and creates it if it is missing.
 fn contexts(file: &mut DocumentMut) -> Option<&mut dyn TableLike> {
     let mut none = Table::new();
-    // Without a header of its own.
+    // An implicit table has no `[contexts]` header.
     none.set_implicit(true);
     file.entry(CONTEXTS).or_insert(Item::Table(none)).as_table_like_mut()
 }
 
 fn write(file: &mut DocumentMut, name: &str, context: &Context) -> Result<(), TomlError> {
-    // It has nothing that TOML cannot say; if it had, reading the text again would tell.
+    // A context is always representable in TOML. The caller would detect a failure when it parses the result.
     let said = toml::Table::try_from(context).unwrap_or_default();
     let Some(contexts) = contexts(file) else { return Ok(()) };
     if contexts.get(name).is_none_or(|known| !known.is_table_like()) {
@@ -60,7 +60,7 @@ fn write(file: &mut DocumentMut, name: &str, context: &Context) -> Result<(), To
     Ok(())
 }
 
-/// Sets a key, unless it says that already, and leaves what stands around it.
+/// Sets a key unless it already has that value, and preserves the surrounding comments and whitespace.
 fn set(table: &mut dyn TableLike, key: &str, mut value: Value) {
     let says = |value: &Value| format!("x = {value}").parse::<toml::Table>().ok();
     value.decor_mut().clear();
@@ -78,7 +78,7 @@ fn rename(file: &mut DocumentMut, name: &str, to: &str) {
     if let Some(contexts) = contexts(file)
         && let Some(context) = contexts.remove(name)
     {
-        // A table knows its place in the file.
+        // The table retains its position in the file.
         contexts.insert(to, context);
     }
 }
@@ -98,7 +98,8 @@ fn remove_current(file: &mut DocumentMut) {
     }
 }
 
-/// What stands directly above something goes with it. What an empty line keeps apart from it stays: above the next table, or at the end.
+/// Preserves the comments above a removed item that a blank line separates from it. They move above the next table, or
+/// to the end of the file.
 fn leave(file: &mut DocumentMut, above: &str, position: isize) {
     let Some((stays, _)) = above.rsplit_once("\n\n").filter(|(stays, _)| !stays.trim().is_empty()) else {
         return;
@@ -148,7 +149,7 @@ endpoints = ["http://127.0.0.1:7401"]
         text.parse().unwrap()
     }
 
-    /// The text after a change, which says what was changed.
+    /// Applies `change`, checks that the edited text parses to the changed contexts, and returns the text.
     fn after(text: &str, change: impl FnOnce(&mut Contexts)) -> String {
         let before = parse(text).unwrap();
         let mut contexts = before.clone();

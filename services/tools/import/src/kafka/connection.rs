@@ -1,4 +1,5 @@
-//! One connection to a broker: dialled, encrypted, signed in, and then one request at a time. Says what is likely wrong where that fails.
+//! A connection to one broker, with optional TLS and SASL, that sends one request at a time. Its errors name the likely
+//! misconfiguration.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -22,10 +23,10 @@ use super::scram::{self, Scram};
 use crate::ImportError;
 use crate::settings::{Address, Login, Mechanism, Settings};
 
-/// For each step up to the first answer.
+/// The timeout for each step up to the first response.
 const GREETED_WITHIN: Duration = Duration::from_secs(5);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
-/// The longest first answer, and the longest of all, in bytes.
+/// The size limit of the first response. Later ones are limited by `MAX_RESPONSE_BYTES`.
 const GREETING_BYTES: usize = 64 * 1024;
 const ANSWER_BYTES: usize = 1024 * 1024 * 1024;
 
@@ -33,7 +34,7 @@ pub(super) struct Connection {
     address: Address,
     stream: MaybeTlsStream<TcpStream>,
     client_id: StrBytes,
-    /// Of each request, the versions that the broker takes. Empty before its first answer.
+    /// The versions that the broker supports, by API key. Empty before its first response.
     offered: HashMap<i16, RangeInclusive<i16>>,
     asked: i32,
 }
@@ -51,7 +52,7 @@ impl Connection {
         Ok(connection)
     }
 
-    /// The highest of these versions that the broker takes.
+    /// Returns the highest of `versions` that the broker supports.
     pub fn version<R: Request>(&self, spoken: RangeInclusive<i16>) -> Result<i16, ImportError> {
         let offered = self.offered.get(&R::KEY);
         spoken.rev().find(|version| offered.is_some_and(|all| all.contains(version))).ok_or_else(|| {
@@ -97,7 +98,7 @@ impl Connection {
         }
         let mut answer = vec![0; length as usize];
         self.stream.read_exact(&mut answer).await?;
-        // The decoder makes room for as many entries as a list claims, and this may be anybody.
+        // The decoder preallocates as many entries as a list claims, and the peer may not be Kafka.
         if is_first && answer.get(6..8) != Some(&[0, 0]) {
             return Err(garbled("invalid ApiVersions response"));
         }
@@ -161,14 +162,14 @@ impl Connection {
         if scram::is_proven(&self.say(login, second).await?, &expected) { Ok(()) } else { Err(unproven()) }
     }
 
-    /// One step of SASL.
+    /// Sends one SASL message and returns the broker's reply.
     async fn say(&mut self, login: &Login, message: String) -> Result<String, ImportError> {
         let request = SaslAuthenticateRequest::default().with_auth_bytes(message.into());
         let answer = self.ask(&request, self.version::<SaslAuthenticateRequest>(0..=2)?).await?;
         if answer.error_code == 0 {
             return Ok(String::from_utf8_lossy(&answer.auth_bytes).into_owned());
         }
-        // Its own words are left out: some repeat what they were sent.
+        // Omit the broker's message, because some brokers echo the credentials.
         Err(ImportError::Refused(format!(
             "{} rejected the credentials of user {} ({}): correct the username or password in the \
              --command-config file",
@@ -196,7 +197,7 @@ async fn dial(address: &Address, settings: &Settings) -> Result<MaybeTlsStream<T
         Ok(Err(TlsError::AnsweredPlain)) => {
             Err(ImportError::Input(format!("{address} does not use TLS: {plain}")))
         }
-        // So does a broker that takes the handshake for a request, and one that is about to stop.
+        // This also happens if a plaintext broker reads the handshake as a request, or if the broker is stopping.
         Err(_) | Ok(Err(TlsError::HungUp | TlsError::Other(_))) => Err(ImportError::Unreachable(format!(
             "the TLS handshake with {address} failed; if the broker does not use TLS, {plain}"
         ))),

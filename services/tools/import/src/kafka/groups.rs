@@ -1,4 +1,4 @@
-//! Which consumer groups there are, and how far they have read.
+//! Lists Kafka's consumer groups and their committed offsets.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,16 @@ use super::{Kafka, Place, check};
 use crate::ImportError;
 use crate::offset_map::KafkaOffset;
 
-/// So many groups are asked for at once, each over a connection of its own.
+/// The number of groups queried concurrently, each over its own connection.
 const AT_ONCE: usize = 4;
-/// The kind of share groups. They have no positions to copy, but are named.
+/// The protocol type of share groups. They have no positions to copy, but are reported to the user.
 const SHARE: &str = "share";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub name: String,
     pub is_share: bool,
-    /// As it was before its positions were read: without members they are its last.
+    /// Read before the positions, so that the positions of a group without members are final.
     pub has_members: bool,
     pub positions: BTreeMap<Place, Committed>,
 }
@@ -27,19 +27,19 @@ pub(crate) struct Group {
 #[derive(Clone, Debug)]
 pub(crate) struct Committed {
     pub next: KafkaOffset,
-    /// What its reader keeps beside it.
+    /// The metadata that the consumer committed with the offset.
     pub note: String,
 }
 
 impl Kafka {
-    /// Those that are wanted. Each broker lists those that it coordinates.
+    /// Returns the selected groups. Each broker lists the groups that it coordinates.
     pub async fn groups(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Group>, ImportError> {
         let brokers: Vec<BrokerId> = self.brokers.lock().keys().copied().collect();
         let mut listed = BTreeMap::new();
         for broker in brokers {
             let answer = self.ask(broker, 0..=4, |_| ListGroupsRequest::default()).await?;
             check(answer.error_code, || "the list of groups".to_owned())?;
-            // Workers of Connect read no topics as a group.
+            // Skip Kafka Connect workers, which do not consume topics as a group.
             let reads = |group: &ListedGroup| matches!(group.protocol_type.as_str(), "" | "consumer" | SHARE);
             let wanted = answer.groups.into_iter().filter(|group| reads(group) && is_wanted(&group.group_id));
             listed.extend(wanted.map(|group| (group.group_id.to_string(), (broker, group))));
@@ -52,7 +52,7 @@ impl Kafka {
         let id = listed.group_id;
         let what = || format!("group {}", id.as_str());
         let has_members = match listed.group_state.as_str() {
-            // Before Kafka 2.6 the list does not say.
+            // Before Kafka 2.6, the list has no group state.
             "" => {
                 let request = |_| DescribeGroupsRequest::default().with_groups(vec![id.clone()]);
                 let described = self.ask(broker, 0..=5, request).await?.groups;
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
     use crate::Settings;
 
-    /// Each with its kind and its state.
+    /// The mock's groups as (id, protocol type, state).
     const GROUPS: [(&str, &str, &str); 4] = [
         ("billing", "consumer", "Stable"),
         ("connect", "connect", "Stable"),
@@ -106,7 +106,7 @@ mod tests {
         ("workers", SHARE, "Stable"),
     ];
 
-    /// A broker that has these groups, and no positions.
+    /// Serves a mock broker that has `GROUPS` and no committed offsets.
     async fn serve(mut stream: TcpStream) {
         while let Ok(length) = stream.read_u32().await {
             let mut request = vec![0; length as usize];

@@ -1,4 +1,4 @@
-//! Where partitions begin and end, and what is in them.
+//! Lists partition offsets and fetches records from Kafka.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -18,15 +18,14 @@ use crate::offset_map::KafkaOffset;
 use crate::sift::Fetched;
 
 const READ_COMMITTED: i8 = 1;
-/// How long a broker that has nothing waits for something.
+/// How long a broker waits for records before it returns an empty fetch.
 const WAIT_MS: i32 = 300;
-/// What it gives at once, and of one partition; a larger batch comes all the same if it is the first.
+/// The size limit of a fetch response. A batch over this or the partition limit is still returned if it comes first.
 const FETCH_BYTES: i32 = 16 * 1024 * 1024;
 const PARTITION_BYTES: i32 = 4 * 1024 * 1024;
-/// From this version on a fetch names topics by id, and so never reads one that was made again.
+/// From this version on, a fetch names topics by id, so it never reads a recreated topic.
 const BY_ID: i16 = 13;
 
-/// A partition of a topic.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Place {
     pub topic: String,
@@ -49,25 +48,25 @@ impl fmt::Display for Place {
     }
 }
 
-/// An end of a partition.
+/// Selects which offset of a partition to look up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Edge {
     Start,
-    /// Before the first transaction that is open.
+    /// The last stable offset, before the first open transaction.
     Stable,
     End,
 }
 
-/// What came of reading a partition.
+/// The result of fetching one partition.
 pub(crate) enum Read {
     Given(Fetched),
-    /// It begins later, or ends sooner.
+    /// The requested offset is before the partition's start or after its end.
     OutOfRange,
     Failed(ImportError),
 }
 
 impl Kafka {
-    /// That end of each of these partitions, from their leaders.
+    /// Looks up an offset of each partition at its leader.
     pub async fn edges(
         &self,
         places: &[(Place, Option<BrokerId>)],
@@ -114,7 +113,8 @@ impl Kafka {
         }
     }
 
-    /// What is committed in partitions of one leader, each with its topic's id and from an offset on. In their order: the first get most.
+    /// Fetches committed records from partitions of one leader, each given with its topic id and start offset. Results
+    /// are in request order, and earlier partitions get more of the size limit.
     pub async fn fetch(
         &self,
         leader: BrokerId,
@@ -148,7 +148,7 @@ impl Kafka {
             let name = by_id.copied().unwrap_or(topic.topic.as_str());
             given.extend(topic.partitions.into_iter().map(|of| (Place::of(name, of.partition_index), of)));
         }
-        // A broker that holds a client to a quota answers with nothing.
+        // Honour the throttle time, because a broker returns empty responses to a client over its quota.
         tokio::time::sleep(std::time::Duration::from_millis(answer.throttle_time_ms.clamp(0, 30_000) as u64))
             .await;
         Ok(wanted.iter().map(|(place, ..)| read(place, given.remove(*place).unwrap_or_default())).collect())

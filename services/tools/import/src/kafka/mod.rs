@@ -1,5 +1,5 @@
-//! A client of Kafka that only reads. Flows in: questions. Flows out: what brokers say, after one try: what may work later is
-//! [`ImportError::Unreachable`], and whoever asked tries again.
+//! A read-only Kafka client. It does not retry: transient failures are returned as [`ImportError::Unreachable`] for the
+//! caller to retry.
 
 mod connection;
 mod groups;
@@ -22,23 +22,23 @@ pub(crate) use self::topics::{Configs, Topic};
 use crate::ImportError;
 use crate::settings::{Address, Settings};
 
-/// A cluster.
+/// A client of one Kafka cluster.
 pub(crate) struct Kafka {
     settings: Settings,
-    /// As the last metadata said.
+    /// The broker addresses from the last metadata response.
     brokers: Mutex<BTreeMap<BrokerId, Address>>,
-    /// Who gave that.
+    /// The address that last responded to `call_any`.
     answered: Mutex<Option<Address>>,
     idle: Mutex<HashMap<Address, Vec<Connection>>>,
 }
 
 impl Kafka {
-    /// Does not connect yet.
+    /// Creates a client without connecting.
     pub fn new(settings: Settings) -> Self {
         Self { settings, brokers: Mutex::default(), answered: Mutex::default(), idle: Mutex::default() }
     }
 
-    /// Asks a broker, in the highest of these versions that it takes.
+    /// Sends a request to a broker, in the highest of `versions` that it supports.
     async fn ask<R: Request>(
         &self,
         broker: BrokerId,
@@ -59,7 +59,7 @@ impl Kafka {
         })
     }
 
-    /// The same, of the first that answers.
+    /// Sends a request to the first known address that responds.
     async fn ask_any<R: Request>(
         &self,
         spoken: RangeInclusive<i16>,
@@ -103,9 +103,10 @@ impl Kafka {
                     self.idle.lock().entry(address.clone()).or_default().push(connection);
                     return Ok(answer);
                 }
-                // Brokers end connections that were idle, or whose sign-in is too old.
+                // Retry on a new connection, because brokers close those that are idle or whose authentication has
+                // expired.
                 Err(_) if !is_new => {}
-                // They end those without a word that do not sign in.
+                // Brokers close unauthenticated connections without an error message.
                 Err(error) if self.settings.login.is_none() && self.answered.lock().is_none() => {
                     return Err(ImportError::Unreachable(format!(
                         "{error}; if the broker requires authentication, set security.protocol=SASL_… in \
@@ -118,7 +119,7 @@ impl Kafka {
     }
 }
 
-/// What an error code means that a broker gave for something.
+/// Converts a broker's error code into an error about `subject`.
 fn check(code: i16, what: impl Fn() -> String) -> Result<(), ImportError> {
     use ResponseError::{ClusterAuthorizationFailed, GroupAuthorizationFailed, TopicAuthorizationFailed};
     match ResponseError::try_from_code(code) {

@@ -1,4 +1,4 @@
-//! A client's side of SCRAM (RFC 5802). Passwords go in as they are, without SASLprep, as in Kafka.
+//! The client side of SCRAM (RFC 5802). As in Kafka, passwords are used without SASLprep.
 
 use std::num::NonZeroU32;
 
@@ -8,10 +8,11 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::settings::{Login, Mechanism};
 
-/// What Kafka asks for at least, and far more than it allows: fewer would give the password away cheaply, more take minutes.
+/// The accepted iteration counts, from Kafka's minimum to far above its maximum. Fewer would make the password cheap to
+/// crack, and more would take minutes.
 const ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=1_000_000;
 
-/// One signing in.
+/// The state of one SCRAM exchange.
 pub(super) struct Scram<'a> {
     login: &'a Login,
     nonce: &'a str,
@@ -22,12 +23,13 @@ impl<'a> Scram<'a> {
         Self { login, nonce }
     }
 
-    /// The client's first message.
+    /// Returns the client-first message.
     pub fn first(&self) -> String {
         format!("n,,{}", self.bare())
     }
 
-    /// Its second, and what the server must answer to it. None: the server's first is not as it must be.
+    /// Returns the client-final message and the expected server signature, or `None` if the server-first message is
+    /// invalid.
     pub fn second(&self, server: &str) -> Option<(String, hmac::Tag)> {
         let nonce = attribute(server, "r=").filter(|nonce| nonce.starts_with(self.nonce))?;
         let salt = STANDARD.decode(attribute(server, "s=")?).ok()?;
@@ -60,7 +62,7 @@ impl<'a> Scram<'a> {
     }
 }
 
-/// Whether the server's last message shows that it knows the password too.
+/// Returns whether the server-final message proves that the server knows the password.
 pub(super) fn is_proven(server: &str, expected: &hmac::Tag) -> bool {
     let shown = attribute(server, "v=").and_then(|shown| STANDARD.decode(shown).ok());
     shown.is_some_and(|shown| constant_time::verify_slices_are_equal(&shown, expected.as_ref()).is_ok())

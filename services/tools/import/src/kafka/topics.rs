@@ -1,4 +1,4 @@
-//! Which topics there are, who leads their partitions, and how they are configured.
+//! Lists Kafka's topics with their partition leaders and configuration.
 
 use std::collections::BTreeMap;
 
@@ -10,22 +10,21 @@ use crate::ImportError;
 use crate::notes::Source;
 use crate::settings::Address;
 
-/// Kafka's number for this kind of resource.
 const TOPIC: i8 = 2;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Topic {
     pub source: Source,
     pub is_internal: bool,
-    /// By partition; none: it has no leader now.
+    /// The leader of each partition, or `None` if it currently has none.
     pub leaders: Vec<Option<BrokerId>>,
 }
 
-/// A topic's configuration, with the brokers' defaults.
+/// A topic's configuration, including the brokers' defaults.
 pub(crate) type Configs = BTreeMap<String, String>;
 
 impl Kafka {
-    /// All that this user may see, by name. Asking for all makes none.
+    /// Returns all topics that this user may see, by name. Requesting all topics never auto-creates one.
     pub async fn topics(&self) -> Result<BTreeMap<String, Topic>, ImportError> {
         let answer = self.ask_any(4..=12, |_| MetadataRequest::default().with_topics(None)).await?;
         let brokers = answer.brokers.iter().filter_map(|broker| {

@@ -54,13 +54,12 @@ fn life(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The id of a key, or of what somebody has of one: its secret is not sent.
+/// Parses a key id, or extracts it from a full key so that the secret is never sent.
 fn id_of(text: &str) -> Result<KeyId, Failure> {
     let id = text.parse::<ApiKey>().map_or_else(|_| text.parse::<KeyId>(), |key| Ok(key.id()));
     id.map_err(|error| Failure::input(error.to_string()))
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => create(args).await,
@@ -84,7 +83,7 @@ async fn create(args: Create) -> Outcome {
             path.display()
         )));
     }
-    // First, so that no key is made that nobody has.
+    // Create the file first, so that no key is issued that cannot be saved.
     let file = args.file.as_deref().map(private_file::create).transpose()?;
     let made = admin.create_api_key(&args.principal, end).await;
     let made = made.inspect_err(|_| {

@@ -1,4 +1,4 @@
-//! `meridian auth`: who one is, and what one may do.
+//! `meridian auth`: shows the caller's identity and checks permissions.
 
 use std::path::PathBuf;
 
@@ -66,11 +66,10 @@ struct Row {
     expires_at_ms: Option<u64>,
     certificate_expires_at_ms: Option<u64>,
     grants: Vec<super::grant::Row>,
-    /// Whose streams are meant where no command says it; none: there are several.
+    /// The default tenant for commands that name none. `None` if it is ambiguous.
     tenant: Option<String>,
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Whoami(args) => who_am_i(args).await,

@@ -42,7 +42,7 @@ impl Grant {
     }
 }
 
-/// A grant, as it is printed.
+/// A grant in command output.
 #[derive(Debug, Serialize)]
 pub struct Row {
     /// The principal that holds the role.
@@ -59,7 +59,6 @@ impl From<v1::Grant> for Row {
     }
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(grant) => {

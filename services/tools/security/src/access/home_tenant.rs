@@ -1,4 +1,4 @@
-//! `meridian tenant home`: the tenant of a principal's requests that name none.
+//! `meridian tenant home`: manages the default tenant for a principal's requests.
 
 use clap::{Args, Subcommand};
 use meridian_sdk::v1::HomeTenant;
@@ -40,7 +40,6 @@ pub struct Clear {
     asked: Asked,
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Set(Set { principal, home, asked }) => {

@@ -1,4 +1,4 @@
-//! Who may do what: tenants, service accounts, API keys, grants.
+//! Access control commands: tenants, service accounts, API keys and grants.
 
 pub mod api_key;
 pub mod auth;
@@ -16,10 +16,10 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, near};
 use meridian_types::TenantName;
 
-/// What stands for everything where something is granted.
+/// The resource name for the whole cluster.
 const CLUSTER: &str = "cluster";
 
-/// Whom to ask, and for how long.
+/// The cluster to connect to, and the timeout.
 #[derive(Debug, Args)]
 pub struct Asked {
     /// How long to wait for a node to respond.
@@ -29,7 +29,7 @@ pub struct Asked {
     target: Target,
 }
 
-/// `list`, of whatever.
+/// Arguments shared by the `list` subcommands.
 #[derive(Debug, Args)]
 pub struct List {
     /// Print JSON, one object per line.
@@ -39,7 +39,7 @@ pub struct List {
     asked: Asked,
 }
 
-/// What is deleted by its name.
+/// Adds `--ignore-not-found` to the arguments of a delete command.
 #[derive(Debug, Args)]
 pub struct IfThere<T: Args> {
     #[command(flatten)]
@@ -54,13 +54,14 @@ impl Asked {
         Ok(self.target.any(self.timeout)?.admin())
     }
 
-    /// `cluster`, `TENANT/…`, or a stream, group or prefix of the tenant that is meant.
+    /// Qualifies a stream, group or prefix with the current tenant. `cluster` and `TENANT/…` are returned unchanged.
     async fn resource(&self, text: &str) -> Result<String, Failure> {
         resource_of(&self.target.any(self.timeout)?.tenant().await?, text)
     }
 }
 
-/// A stream need not be there yet, so a mistyped `cluster` would pass for one, and nobody would be what was meant.
+/// Rejects likely typos of `cluster`. A stream need not exist yet, so the typo would silently be taken as a stream
+/// name.
 fn resource_of(tenant: &TenantName, text: &str) -> Result<String, Failure> {
     if text == CLUSTER || text.contains('/') {
         return Ok(text.to_owned());
@@ -75,12 +76,13 @@ fn resource_of(tenant: &TenantName, text: &str) -> Result<String, Failure> {
     Ok(whole)
 }
 
-/// A service account's name, with its kind or without.
+/// Adds the `service:` prefix to a name that has no kind.
 fn service(name: &str) -> String {
     if name.contains(':') { name.to_owned() } else { format!("service:{name}") }
 }
 
-/// Says what became of a thing that was to go. One that is not there may be misspelt: that is no success, unless it is expected.
+/// Reports the result of a deletion. A missing object may be a typo, so it is an error unless `ignore_not_found` is
+/// set.
 fn gone(is_done: bool, ignore_not_found: bool, done: &str, what: impl std::fmt::Display) -> Outcome {
     match is_done {
         true => eprintln!("{done} {what}"),
@@ -123,7 +125,7 @@ mod tests {
     fn deleting_what_is_not_there_is_no_success() {
         assert!(matches!(gone(true, false, "deleted", "tenant shop"), Ok(Exit::Ok)));
         assert!(matches!(gone(false, true, "deleted", "tenant shpo"), Ok(Exit::Ok)));
-        let Err(failure) = gone(false, false, "deleted", "tenant shpo") else { panic!("it is not there") };
+        let Err(failure) = gone(false, false, "deleted", "tenant shpo") else { panic!("deleting a missing object should fail") };
         assert_eq!(failure.exit, Exit::Refused);
         assert!(failure.message.contains("tenant shpo does not exist"), "{}", failure.message);
     }

@@ -39,7 +39,6 @@ pub struct Delete {
     asked: Asked,
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(Create { name, description, asked }) => {

@@ -31,7 +31,6 @@ pub struct Named {
     asked: Asked,
 }
 
-/// Runs the command.
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(Named { name, asked }) => {
@@ -44,7 +43,8 @@ pub async fn run(command: Command) -> Outcome {
         }
         Command::Delete(IfThere { what: Named { name, asked }, ignore_not_found }) => {
             let admin = asked.admin()?;
-            // Only to be told: not everybody sees them, and an older node has none.
+            // Only needed for the notice below, so ignore errors: the caller may lack access, and older nodes have no
+            // organisations.
             let organisations = admin.list_organisations().await.unwrap_or_default();
             let its = organisations.iter().find(|row| row.tenants.iter().any(|tenant| tenant.name == name));
             let deleted = admin.delete_tenant(&name).await?;

@@ -1,4 +1,4 @@
-//! Asks a region what it says: any of its nodes answers for all.
+//! Fetches a region's status report. Any of its nodes can report for the whole region.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,23 +17,23 @@ use crate::operate::overview::own_region::region_word;
 use crate::operate::root_cause::causes;
 use meridian_overview::Question;
 
-/// How long a region may take.
+/// Timeout for a region's report.
 const ANSWER_WITHIN: Duration = Duration::from_millis(2_500);
-/// After how long without an answer the next node is asked as well.
+/// Delay before the next node is queried in parallel.
 const NEXT_AFTER: Duration = Duration::from_millis(700);
 
-/// Why a node does not tell of its region.
+/// The reason why a node returned no report.
 pub(super) enum Silence {
-    /// It is of version 0.1.0.
+    /// The node runs version 0.1.0.
     Older,
-    /// It is not reached, or refuses.
+    /// The node is unreachable or rejected the request.
     Because(String),
 }
 
-/// Asks a region, this one too.
+/// Returns the status report of any region, including this one.
 ///
 /// # Errors
-/// Why it says nothing.
+/// A message that explains why there is no report.
 pub(super) async fn ask_region(
     admin: &Admin,
     region: RegionId,
@@ -48,7 +48,7 @@ pub(super) async fn ask_region(
     if nodes.is_empty() {
         return Err("the region has no nodes".to_owned());
     }
-    // Not all nodes of this region the same one.
+    // Spread the queries of this region's nodes over different remote nodes.
     let first = admin.me().node.0 as usize % nodes.len();
     nodes.rotate_left(first);
     nodes.sort_by_key(|node| Some(node.id) != question.speaker);
@@ -56,7 +56,7 @@ pub(super) async fn ask_region(
     asked.unwrap_or_else(|_| Err(format!("no response within {:.1} s", ANSWER_WITHIN.as_secs_f64())))
 }
 
-/// One node after the other, and the next one already while one takes its time.
+/// Queries the nodes in order until one responds. If a node is slow, the next is queried in parallel.
 async fn ask_any(admin: &Admin, nodes: Vec<Arc<NodeRow>>, since_ms: u64) -> Result<v1::RegionWord, String> {
     let (mut asked, mut left) = (FuturesUnordered::new(), nodes.iter());
     let (mut is_older, mut why) = (false, String::new());
@@ -78,7 +78,7 @@ async fn ask_any(admin: &Admin, nodes: Vec<Arc<NodeRow>>, since_ms: u64) -> Resu
     if is_older { ask_older_region(&nodes).await } else { Err(why) }
 }
 
-/// Asks one node for its region's word.
+/// Requests a region's report from one of its nodes.
 pub(super) async fn ask_node(admin: &Admin, node: NodeId, since_ms: u64) -> Result<v1::RegionWord, Silence> {
     let because = |why: String| Silence::Because(format!("node {node}: {why}"));
     let channel = admin.channels().channel(node).map_err(|error| because(error.why))?;
@@ -86,7 +86,7 @@ pub(super) async fn ask_node(admin: &Admin, node: NodeId, since_ms: u64) -> Resu
     match WorldServiceClient::new(channel).tell_region(request).await {
         Ok(answer) => Ok(answer.into_inner()),
         Err(status) if status.code() == Code::Unimplemented => Err(Silence::Older),
-        // An error of Meridian says it itself, one of the connection in its causes.
+        // A Meridian error has a useful message. A connection error has it in its root cause.
         Err(status) => Err(because(match ApiError::from_status(&status) {
             Some(error) => error.message,
             None => causes(&status),

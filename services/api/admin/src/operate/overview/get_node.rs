@@ -1,4 +1,4 @@
-//! One node: what it is, its disk, its settings and its metrics, and what tells whether production can rely on it.
+//! Implements GetNode: a node's identity, disk usage, configuration, metrics and production-readiness data.
 
 use meridian_metadata::catalog::MAX_FEATURE_LEVEL;
 use meridian_wire::{ApiError, Reason, v1};
@@ -6,10 +6,10 @@ use meridian_wire::{ApiError, Reason, v1};
 use crate::admin::Admin;
 use meridian_reads::node_word::usage;
 
-/// This node.
+/// Describes this node.
 ///
 /// # Errors
-/// NOT_READY: its catalog does not have it yet.
+/// NOT_READY if the node is not in its catalog yet.
 pub(crate) async fn node_sheet(
     admin: &Admin,
     request: &v1::GetNodeRequest,
@@ -34,7 +34,7 @@ pub(crate) async fn node_sheet(
             asked_at_ms,
             max_feature_level: MAX_FEATURE_LEVEL,
             quarantined_frames: quarantined,
-            // Last, as the answer leaves now.
+            // Read the clock last, just before the response is sent.
             answered_at_ms: admin.clock().now().0,
             ..condition
         }),

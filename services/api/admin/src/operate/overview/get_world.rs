@@ -1,4 +1,4 @@
-//! The whole cluster: each region is asked, and what it said last is told.
+//! Implements GetWorld: an overview of the cluster, built from each region's latest report.
 
 use futures::future::join_all;
 use meridian_types::RegionId;
@@ -8,10 +8,10 @@ use crate::admin::Admin;
 use crate::operate::overview::far_regions::ask_region;
 use meridian_overview::{Heard, STORED_MS, view};
 
-/// All regions and the links between them.
+/// Returns the status of all regions and the links between them.
 ///
 /// # Errors
-/// NOT_READY: the node is stopping, or has just started.
+/// NOT_READY if the node is stopping or has just started.
 pub(crate) async fn world(
     admin: &Admin,
     request: &v1::GetWorldRequest,
@@ -51,7 +51,7 @@ pub(crate) async fn world(
     })
 }
 
-/// Has a region asked if that is due, and waits for its answer. The question goes on without whoever wanted to know.
+/// Queries a region if its report is due, and waits for the result. The query continues if the caller is cancelled.
 async fn listen_to(admin: &Admin, region: RegionId) {
     if let Some(question) = admin.reads().world_notes().ask(region) {
         let admin = admin.with_gateway(admin.gateway().as_node());

@@ -1,7 +1,6 @@
-//! GetWorld and GetNode: one node answers for all regions.
+//! Implements GetWorld and GetNode, through which one node reports on all regions.
 //!
-//! Flows in: what this node's region says, and the others when they are asked. Flows out: the whole cluster, as far as it is known here.
-//! Must never judge what it gathers: `world` does.
+//! This module only gathers the regions' status reports. The top-level `world` module evaluates them.
 
 mod far_regions;
 pub(crate) mod get_node;

@@ -1,4 +1,4 @@
-//! Nodes of version 0.1.0 say how their links are and who they are, to clients alone. So they are asked as clients do.
+//! Queries nodes of version 0.1.0, which report their links and topology only on the client listener.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::operate::address_checks::connect_as_client;
 use crate::operate::root_cause::causes;
 use meridian_overview::{RegionParts, gather};
 
-/// How long one may take.
+/// Timeout for one node's response.
 const ANSWER_WITHIN: Duration = Duration::from_millis(1_500);
 
-/// What the nodes of an older region say together.
+/// Builds a region's report from the responses of its 0.1.0 nodes.
 pub(super) async fn ask_older_region(nodes: &[Arc<NodeRow>]) -> Result<v1::RegionWord, String> {
     let asked = join_all(nodes.iter().map(|node| async {
         let (lag, topology) =
@@ -30,7 +30,7 @@ pub(super) async fn ask_older_region(nodes: &[Arc<NodeRow>]) -> Result<v1::Regio
     Ok(RegionParts::of_lag(region.unwrap_or_default(), lag, nodes).into_word())
 }
 
-/// How far an older node's links are.
+/// Returns the replication lag of a 0.1.0 node's links.
 pub(super) async fn older_lag(address: &str) -> Result<v1::GetLagResponse, String> {
     let asked = async {
         let mut client = ClusterServiceClient::new(connect_as_client(address).await?);

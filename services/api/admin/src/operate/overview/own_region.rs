@@ -1,4 +1,4 @@
-//! What this region says: its nodes tell their parts, and whichever is asked puts them together.
+//! Builds this region's status report from the reports of its nodes.
 
 use futures::future::{join, join_all};
 use meridian_types::NodeId;
@@ -9,20 +9,20 @@ use crate::admin::Admin;
 use meridian_overview::{RegionParts, arrivals_together, together};
 use meridian_reads::node_word::node_word;
 
-/// What the region says now, and of its past what whoever asks does not have yet.
+/// Returns the region's current report, with its history since `since_ms`.
 ///
 /// # Errors
-/// NOT_READY: this node cannot say.
+/// NOT_READY if this node cannot report yet.
 pub(super) async fn region_word(admin: &Admin, since_ms: u64) -> Result<v1::RegionWord, ApiError> {
     let mut word = region_now(admin).await?;
     admin.reads().world_notes().history.lock().tell_rest(since_ms, &mut word);
     Ok(word)
 }
 
-/// What the region says now.
+/// Returns the region's current report.
 ///
 /// # Errors
-/// As [`Gateway::region_word`].
+/// As [`Gateway::region_report`].
 pub(super) async fn region_now(admin: &Admin) -> Result<v1::RegionWord, ApiError> {
     admin.check_readable()?;
     let home = admin.me().region.as_str();
@@ -54,7 +54,7 @@ pub(super) async fn region_now(admin: &Admin) -> Result<v1::RegionWord, ApiError
     Ok(v1::RegionWord { node: admin.me().node.0, ..word })
 }
 
-/// What a node of this region says of itself; none: nothing.
+/// Returns the status report of a node of this region, or `None` if it is unavailable.
 pub(crate) async fn word_of(admin: &Admin, node: &v1::Node) -> Option<v1::NodeWord> {
     if node.id == admin.me().node.0 {
         return Some(node_word(admin.reads()));

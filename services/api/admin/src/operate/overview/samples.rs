@@ -1,4 +1,4 @@
-//! Looks at what this node and its region do, all the time: so the last hour is there as soon as somebody asks.
+//! Continuously samples this node and its region, so that the last hour of history is always available.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::operate::overview::own_region::region_now;
 use meridian_overview::SAMPLED_EVERY_MS;
 use meridian_reads::own_replicas::blocking;
 
-/// How often it is looked what the shards took in.
+/// Interval at which the shards' ingest totals are read.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long a neighbour may take to hand on the region's past.
+/// Timeout for fetching the region's history from another node.
 const HAND_ON_WITHIN: Duration = Duration::from_secs(3);
 
-/// Takes samples for ever.
+/// Samples the node and the region periodically. Never returns.
 pub async fn keep_samples(admin: Admin) {
     take_over_past(&admin).await;
     let mut looks = tokio::time::interval(LOOK_EVERY);
@@ -32,14 +32,14 @@ pub async fn keep_samples(admin: Admin) {
         if looked.replace(number) != Some(number) {
             look_at_disk(&admin).await;
         }
-        // As soon as it serves somebody, a node that starts takes its first.
+        // Retried on every tick, so that a starting node takes its first sample as soon as it is ready.
         if sampled != Some(number) && sample(&admin, number * SAMPLED_EVERY_MS).await {
             sampled = Some(number);
         }
     }
 }
 
-/// After a restart the region's past is still known to its other nodes.
+/// Fetches the region's history from another of its nodes after a restart.
 async fn take_over_past(admin: &Admin) {
     let home = admin.me().region.as_str();
     let others = admin.node_rows().into_iter().filter(|node| node.region == home);
@@ -67,7 +67,7 @@ async fn look_at_disk(admin: &Admin) {
     }
 }
 
-/// Whether the region could say something.
+/// Adds the region's current report to the history. Returns false if there is no report.
 async fn sample(admin: &Admin, at_ms: u64) -> bool {
     let Ok(word) = region_now(admin).await else { return false };
     admin.reads().world_notes().history.lock().note(at_ms, &word);

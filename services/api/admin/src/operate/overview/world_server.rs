@@ -1,4 +1,4 @@
-//! WorldService: other nodes, of whichever region, ask what this one says.
+//! Implements WorldService, through which nodes of any region fetch this region's status report.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 use crate::admin::Admin;
 use crate::operate::overview::own_region::region_word;
 
-/// Answers nodes of the cluster. Refuses until the gateway is there.
+/// Serves status reports to the cluster's nodes. Rejects calls until the gateway is set.
 #[derive(Clone)]
 pub struct WorldServer {
     admin: Arc<OnceLock<Admin>>,
@@ -18,7 +18,7 @@ pub struct WorldServer {
 }
 
 impl WorldServer {
-    /// Answers nodes that pass `vetting`.
+    /// Creates a server for the nodes that pass `vetting`.
     pub fn new(admin: Arc<OnceLock<Admin>>, vetting: Vetting) -> Self {
         Self { admin, vetting }
     }

@@ -1,5 +1,5 @@
-//! A quota at this node, and the decisions on what somebody does under the quotas of its tenant and of itself. None takes a lock that callers
-//! share.
+//! Quota accounts, and the checks of a caller against its tenant's quota and its own. No check takes a lock that
+//! callers share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use crate::gateway::budgets::Budgets;
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_transport::connections::Connection;
 
-/// Readers under a quota on egress hold together no more than one of so many parts of the node's budgets, however slow they are.
+/// The readers under one egress quota together use at most 1/N of the node's budgets, however slow they are.
 const PARTS: u64 = 8;
-/// Who waits looks so often whether its limit or its node's share has changed.
+/// Interval at which a throttled caller checks whether its limit or the node's share has changed.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// Parts of [`Budgets::delivery`] and [`Budgets::opened`].
+/// Sub-budgets of [`Budgets::delivery`] and [`Budgets::unpacked`].
 #[derive(Clone)]
 pub struct ReaderBudgets {
     pub delivery: Arc<ByteBudget>,
@@ -28,14 +28,14 @@ pub struct ReaderBudgets {
 
 /// A tenant's or a principal's quota.
 pub struct Account {
-    /// Whose: `tenant:NAME`, or a principal.
+    /// The quota's holder: `tenant:NAME`, or a principal name.
     pub subject: String,
     allowances: Vec<Arc<Allowance>>,
     readers: Option<ReaderBudgets>,
 }
 
 impl Account {
-    /// Of a quota as it is now. Limits that were the same `before` go on.
+    /// Builds the account for `quota`. Limits that are unchanged from `previous` keep their state.
     pub fn new(subject: &str, quota: &v1::Quota, before: Option<&Self>, of: &Budgets, now: Duration) -> Self {
         let allowance = |which: Limit| {
             let (limit, before) = (which.of(quota)?, before.and_then(|before| before.allowance(which)));
@@ -55,25 +55,24 @@ impl Account {
         }
     }
 
-    /// Its limits.
     pub fn allowances(&self) -> impl Iterator<Item = &Arc<Allowance>> {
         self.allowances.iter()
     }
 
-    /// One of them.
     pub fn allowance(&self, which: Limit) -> Option<&Arc<Allowance>> {
         self.allowances.iter().find(|allowance| allowance.which == which)
     }
 }
 
-/// The quotas that hold for somebody now: its tenant's, and its own. Mostly there are none, and then no clock is read.
+/// The quotas that apply to a caller: its tenant's and its own. Usually there are none, and then the clock is never
+/// read.
 pub struct Payer {
     accounts: [Option<Arc<Account>>; 2],
     began: Instant,
 }
 
 impl Payer {
-    /// Rates count their time from `began`.
+    /// `started_at` is the time origin of the rate limiters.
     pub fn new(accounts: [Option<Arc<Account>>; 2], began: Instant) -> Self {
         Self { accounts, began }
     }
@@ -83,24 +82,24 @@ impl Payer {
         all.filter(|allowance| which.contains(&allowance.which))
     }
 
-    /// The lowest limit of a kind.
+    /// Returns the lowest limit of the given kind.
     pub fn limit(&self, which: Limit) -> Option<u64> {
         self.allowances(&[which]).map(|allowance| allowance.limit).min()
     }
 
-    /// The budgets of its readers, where they are not the whole node's.
+    /// Returns the reader sub-budgets, or `None` if the node-wide budgets apply.
     pub fn reader_budgets(&self) -> Option<&ReaderBudgets> {
         self.accounts.iter().flatten().find_map(|account| account.readers.as_ref())
     }
 
-    /// Takes from its rates, whatever is owed.
+    /// Charges `amount` to the rate limits of this kind, even if they are already in debt.
     pub fn take(&self, which: Limit, amount: u64) {
         if amount > 0 {
             self.allowances(&[which]).for_each(|allowance| allowance.take(amount, self.began.elapsed()));
         }
     }
 
-    /// Of these rates the one that takes longest until it lets anybody go on.
+    /// Returns the rate limit that requires the longest wait, if any is exceeded.
     fn worst<'a>(&'a self, rates: &'a [Limit]) -> Option<(&'a Arc<Allowance>, Mark, Over)> {
         let over = |allowance: &'a Arc<Allowance>| {
             let mark = allowance.mark();
@@ -109,12 +108,12 @@ impl Payer {
         self.allowances(rates).filter_map(over).max_by_key(|(.., over)| over.wait)
     }
 
-    /// How long somebody would have to wait for these rates.
+    /// Returns how long the caller would have to wait for these rate limits.
     pub fn wait(&self, rates: &[Limit]) -> Duration {
         self.worst(rates).map_or(Duration::ZERO, |(.., over)| over.wait)
     }
 
-    /// Lets somebody go on at once who would have to wait for no longer than `grace`.
+    /// Admits the caller immediately if its wait would be at most `grace`.
     ///
     /// # Errors
     /// QUOTA_EXCEEDED.
@@ -125,14 +124,14 @@ impl Payer {
         }
     }
 
-    /// A place behind all that was taken of these rates; none: there is nothing to wait for.
+    /// Starts a wait for the current debt of these rate limits to be paid off. Returns `None` if no wait is needed.
     pub fn turn(&self, rates: &[Limit]) -> Option<Turn> {
         let (allowance, mark, _) = self.worst(rates)?;
         allowance.note_limited();
         Some(Turn { allowance: allowance.clone(), mark, began: self.began, noted_at: Instant::now() })
     }
 
-    /// Whether there is room for what it publishes.
+    /// Checks that the stored-bytes and mirrored-bytes limits allow publishing.
     ///
     /// # Errors
     /// QUOTA_USED_UP.
@@ -140,7 +139,7 @@ impl Payer {
         self.allowances(&[Limit::Stored, Limit::Mirrored]).try_for_each(|allowance| allowance.check_booked())
     }
 
-    /// Counts a connection as one of its own, unless it is counted.
+    /// Counts the connection against the connection limits, unless it is already counted.
     ///
     /// # Errors
     /// QUOTA_EXCEEDED.
@@ -154,7 +153,7 @@ impl Payer {
     }
 }
 
-/// Somebody waits until what was taken before is paid for. It has taken nothing itself, so to give up costs nothing.
+/// A wait until earlier usage of a rate limit is paid off. The waiter has consumed nothing, so cancelling is free.
 pub struct Turn {
     allowance: Arc<Allowance>,
     mark: Mark,
@@ -162,19 +161,19 @@ pub struct Turn {
     noted_at: Instant,
 }
 
-/// How far a [`Turn`] is.
+/// The result of polling a [`Throttle`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TurnIs {
-    /// Go on.
+    /// The caller may proceed.
     Come,
-    /// The limit has changed: take another.
+    /// The limit has changed, so the caller must start a new wait.
     Void,
-    /// Ask again then.
+    /// Poll again at this time.
     Ahead(Instant),
 }
 
 impl Turn {
-    /// How far it is.
+    /// Records the time waited so far, and checks whether the wait is over.
     pub fn look(&mut self) -> TurnIs {
         let now = Instant::now();
         self.allowance.note_waited(now - std::mem::replace(&mut self.noted_at, now));

@@ -1,5 +1,6 @@
-//! One limit of one quota, and what is used of it. Callers touch atomics only; the lock is of the task that keeps quotas, and of who asks how
-//! they stand.
+//! Tracks the usage of one limit of one quota.
+//!
+//! The request path touches only atomics. The lock is taken only by the quota task and by status queries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -12,66 +13,66 @@ use parking_lot::Mutex;
 
 use super::limit::Limit;
 
-/// For so long a limit is shown as reached.
+/// A limit is reported as reached for this long after it last throttled a caller.
 const REACHED_FOR: Duration = Duration::from_secs(10);
-/// What is shown as used of a rate forgets with this time constant.
+/// Time constant of the moving average of the reported rate.
 const SMOOTHED_OVER: Duration = Duration::from_secs(2);
-/// Nobody is told to wait longer: the quota may be raised meanwhile.
+/// Upper bound on the suggested retry delay, because the quota may be raised in the meantime.
 const RETRY_AT_MOST: Duration = Duration::from_secs(5);
-/// When a connection may try again.
+/// Retry delay suggested for a rejected connection.
 const CONNECT_AGAIN: Duration = Duration::from_secs(1);
 
-/// What outlasts a change of the limit.
+/// Usage state that survives a change of the limit's value.
 #[derive(Default)]
 struct Notes {
     places: Arc<Places>,
-    /// These three since the last look.
+    /// This and the next two counters are reset at each refresh.
     taken: AtomicU64,
     limited: AtomicU64,
     waited_micros: AtomicU64,
-    /// What the books say, of a limit that they count for.
+    /// Usage according to the ledger, for the stored-bytes and mirrored-bytes limits.
     booked: AtomicU64,
     seen: Mutex<Seen>,
 }
 
 #[derive(Default)]
 struct Seen {
-    /// What this node takes a second.
+    /// This node's consumption per second.
     taken: f64,
-    /// When it held somebody back last.
+    /// When the limit last throttled or rejected a caller.
     reached_at: Option<Duration>,
     standing: Standing,
 }
 
-/// How a limit stands in the region.
+/// The region-wide status of a limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// None: it is not known.
+    /// `None` if the usage is unknown.
     pub used: Option<u64>,
     pub is_reached: bool,
 }
 
-/// The region at a look.
+/// The state of the region's other nodes, as input to a refresh.
 pub struct Around<'a> {
-    /// What other nodes have told of this limit, by rising id.
+    /// The demand that other nodes reported for this limit, in node id order.
     pub others: &'a [&'a v1::QuotaDemand],
-    /// How many of those come before this node.
+    /// Number of entries in `demands` from nodes with a lower id than this node's.
     pub before: usize,
-    /// How many nodes are there, this one included.
+    /// Number of nodes that share the limit, including this one.
     pub nodes: usize,
 }
 
-/// What a look has found.
+/// The output of [`Allowance::refresh`].
 pub struct Looked {
-    /// What the other nodes are to know; none: nothing is used here.
+    /// The demand to report to other nodes, or `None` if this node uses nothing.
     pub demand: Option<v1::QuotaDemand>,
     pub limited: u64,
     pub waited: Duration,
 }
 
-/// See the module.
+/// One limit of one quota, with its rate limiter and usage.
 pub struct Allowance {
-    /// Whose: `tenant:NAME`, or a principal.
+    /// The quota's holder: `tenant:NAME`, or a principal name.
     pub subject: String,
     pub which: Limit,
     pub limit: u64,
@@ -82,7 +83,7 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// A limit in the place of the one `before`, whose debt is forgiven.
+    /// Creates a limit that replaces `previous`, whose debt is forgiven.
     pub fn new(subject: &str, which: Limit, limit: u64, before: Option<&Self>, now: Duration) -> Self {
         let notes = before.map_or_else(Arc::default, |before| before.notes.clone());
         if before.is_none() {
@@ -93,7 +94,7 @@ impl Allowance {
         Self { subject, which, limit, rate, pace, notes, is_retired }
     }
 
-    /// Another limit holds in its place, or none.
+    /// Marks this limit as replaced or removed.
     pub fn retire(&self) {
         self.is_retired.store(true, Relaxed);
     }
@@ -102,44 +103,43 @@ impl Allowance {
         self.is_retired.load(Relaxed)
     }
 
-    /// Takes from a rate.
+    /// Charges `amount` to the rate limit.
     pub fn take(&self, amount: u64, now: Duration) {
         self.rate.take(&self.pace.load(), now, amount);
         self.notes.taken.fetch_add(amount, Relaxed);
     }
 
-    /// What was taken of a rate until now.
+    /// Returns a mark for the total consumed so far.
     pub fn mark(&self) -> Mark {
         self.rate.mark()
     }
 
-    /// None: who came at that mark may go on.
+    /// Returns the excess and wait time for a caller that arrived at `mark`, or `None` if it may proceed.
     pub fn over(&self, mark: Mark, now: Duration) -> Option<Over> {
         self.pace.load().over(mark, now)
     }
 
-    /// The places, of a limit on connections.
+    /// Returns the slots of a connection limit.
     pub fn places(&self) -> &Arc<Places> {
         &self.notes.places
     }
 
-    /// Somebody is slowed or refused.
+    /// Counts a throttled or rejected request.
     pub fn note_limited(&self) {
         self.notes.limited.fetch_add(1, Relaxed);
     }
 
-    /// Somebody was held back for so long.
+    /// Adds to the total time that callers were throttled.
     pub fn note_waited(&self, waited: Duration) {
         self.notes.waited_micros.fetch_add(u64::try_from(waited.as_micros()).unwrap_or(0), Relaxed);
     }
 
-    /// The books say that so much is used.
     pub fn book(&self, used: u64) {
         self.notes.booked.store(used, Relaxed);
         self.notes.seen.lock().standing.used = Some(used);
     }
 
-    /// Whether something is left of a limit that the books count for.
+    /// Checks that the usage in the ledger is below the limit.
     ///
     /// # Errors
     /// QUOTA_USED_UP.
@@ -152,14 +152,14 @@ impl Allowance {
         Err(self.refuse(Reason::QuotaUsedUp, excess, &format!("publishing is blocked; {advice}")))
     }
 
-    /// Refuses somebody for a rate.
+    /// Counts a rejection by a rate limit and returns its error.
     pub fn refuse_over(&self, over: Over) -> ApiError {
         let wait = over.wait.min(RETRY_AT_MOST);
         let advice = format!("try again in {} ms", wait.as_millis());
         self.refuse(Reason::QuotaExceeded, over.excess, &advice).retry_after(wait)
     }
 
-    /// Refuses a connection.
+    /// Counts a rejected connection and returns its error.
     pub fn refuse_connection(&self) -> ApiError {
         self.refuse(Reason::QuotaExceeded, 1, "close another connection").retry_after(CONNECT_AGAIN)
     }
@@ -178,12 +178,12 @@ impl Allowance {
         error.with("limit", limit).with("excess", excess)
     }
 
-    /// How it stood at the last look.
+    /// Returns the status as of the last refresh.
     pub fn standing(&self) -> Standing {
         self.notes.seen.lock().standing
     }
 
-    /// Computes the node's share anew. `passed`: the time since the last look.
+    /// Recomputes this node's share of the limit. `elapsed` is the time since the last refresh.
     pub fn look(&self, around: &Around<'_>, now: Duration, passed: Duration) -> Looked {
         let Notes { taken, limited, waited_micros, places, seen, .. } = &*self.notes;
         let (limited, waited) = (limited.swap(0, Relaxed), waited_micros.swap(0, Relaxed));
@@ -217,7 +217,7 @@ impl Allowance {
         Looked { demand, limited, waited: Duration::from_micros(waited) }
     }
 
-    /// Gives what the node owes.
+    /// Recomputes this node's share of the rate, and returns the node's current debt.
     fn share_rate(&self, around: &Around<'_>, now: Duration) -> f64 {
         let pace = self.pace.load();
         let owed = pace.owed(self.rate.mark(), now);

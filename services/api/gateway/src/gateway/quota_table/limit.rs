@@ -1,8 +1,8 @@
-//! The limits of a quota that gateways enforce. Those on streams and partitions are the catalog's.
+//! The kinds of quota limit that gateways enforce. The catalog enforces the stream and partition limits.
 
 use meridian_wire::v1;
 
-/// See the module. Its number is that of its field in [`v1::Quota`].
+/// A kind of quota limit. The discriminant is its field number in [`v1::Quota`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
     Ingress = 3,
@@ -13,16 +13,16 @@ pub enum Limit {
     Mirrored = 10,
 }
 
-/// The rates that a publish waits for.
+/// The rate limits that throttle a publish.
 pub const PUBLISHING: &[Limit] = &[Limit::Ingress, Limit::Requests];
-/// Those that a request for events waits for.
+/// The rate limits that throttle a fetch.
 pub const FETCHING: &[Limit] = &[Limit::Egress, Limit::Requests];
 
 impl Limit {
     pub const ALL: [Self; 6] =
         [Self::Ingress, Self::Egress, Self::Requests, Self::Connections, Self::Stored, Self::Mirrored];
 
-    /// The name of its field.
+    /// Returns the name of the limit's field in [`v1::Quota`].
     pub const fn name(self) -> &'static str {
         match self {
             Self::Ingress => "ingress_bytes_per_second",
@@ -34,7 +34,7 @@ impl Limit {
         }
     }
 
-    /// So much of it, for people.
+    /// Formats an amount in this limit's unit for display.
     pub fn human(self, amount: u64) -> String {
         match self {
             Self::Requests | Self::Connections => amount.to_string(),
@@ -42,7 +42,7 @@ impl Limit {
         }
     }
 
-    /// What a quota says of it.
+    /// Returns this limit's value in `quota`, if it is set.
     pub const fn of(self, quota: &v1::Quota) -> Option<u64> {
         match self {
             Self::Ingress => quota.ingress_bytes_per_second,
@@ -54,7 +54,7 @@ impl Limit {
         }
     }
 
-    /// Its field.
+    /// Returns this limit's field in `quota`.
     pub const fn in_quota(self, quota: &mut v1::Quota) -> &mut Option<u64> {
         match self {
             Self::Ingress => &mut quota.ingress_bytes_per_second,

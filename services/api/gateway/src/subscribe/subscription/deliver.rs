@@ -28,25 +28,26 @@ use meridian_reads::read_source::ReadSource;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::response_stream::ResponseStream;
 
-/// Why offsets have no events.
+/// The gap reason for events that are no longer retained.
 const NOT_KEPT: &str = "no reachable node has these events any more, because of retention, trimming, a full disk or a long outage";
-/// Why the events of a transaction are left out.
+/// The gap reason for events of a transaction whose outcome is unknown.
 const UNDECIDED: &str = "this region does not know whether the transaction of these events was committed. Either the transaction \
  was skipped while its origin was unreachable, or its end marker was lost. If the transaction turns out \
  to be committed, these offsets can be read again";
-/// How often a reader of single events gets a cursor: it cannot make one itself.
+/// How often a reader of individual events is sent a cursor, since it cannot derive one itself.
 const PLACE_EVERY: Duration = Duration::from_secs(1);
-/// An idle subscription sends a mark this often: many proxies cut streams that are silent for a minute.
+/// How often an idle subscription sends a mark. Many proxies close streams that are idle for a minute.
 const QUIET_AT_MOST: Duration = Duration::from_secs(25);
-/// More lanes do not go out together, so that a subscription hears what else happens.
+/// Limits the lanes per send, so that the subscription stays responsive to its other inputs.
 const LANES_TOGETHER: usize = 16;
-/// A lane with more to read, in bytes, does not wait for others.
+/// A read larger than this is sent without waiting for other lanes.
 const LITTLE: u64 = 32 * 1024;
 /// Uncompressed batches up to this size are split on the async thread.
 const OPENED_HERE: usize = 64 * 1024;
 
 impl Subscription {
-    /// Sends what there is to read. Lanes with few new events go out together: each time two more tasks are woken, and the reader.
+    /// Reads and sends the due lanes. Small reads are sent together, because each send wakes two more tasks and the
+    /// reader.
     pub(super) async fn send_due(&mut self, out: &ResponseStream<Answers>) -> Result<(), End> {
         self.hear_all();
         for _ in 0..self.plan.due().min(LANES_TOGETHER) {
@@ -54,7 +55,7 @@ impl Subscription {
                 Ok(true) if self.credit > 0 && self.payer().wait(&[Limit::Egress]).is_zero() => {}
                 Ok(_) => break,
                 Err(End::Error(error)) => {
-                    // What was read before is given all the same.
+                    // Deliver the events read before the error.
                     self.flush(out).await?;
                     return Err(error.into());
                 }
@@ -69,14 +70,15 @@ impl Subscription {
         Ok(())
     }
 
-    /// Whether the stream has grown since a group assigned the partitions, so that a key's earlier events may be with another member.
+    /// Returns whether partitions were added since the group's assignment, in which case a key's earlier events may be
+    /// with another member.
     fn is_assignment_stale(&self) -> bool {
         let assigned = self.assigned_stream_partitions;
         let row = || self.gateway.row_to_read(self.stream, self.is_deleted);
         assigned > 0 && row().is_some_and(|row| row.settings.partitions > assigned)
     }
 
-    /// Reads the next lane, and puts its new events to what is sent next. Whether another lane may go with them.
+    /// Reads the next due lane and packs its new events. Returns whether another lane may be added before flushing.
     async fn give_next(&mut self, out: &ResponseStream<Answers>) -> Result<bool, End> {
         let Some(due) = self.plan.next() else { return Ok(false) };
         if self.repairs.waits(due.lane) {
@@ -97,13 +99,13 @@ impl Subscription {
             None => self.read(due, out).await?,
         };
         let Some((mut batches, end, room)) = read else { return Ok(false) };
-        // Checked after the read, which may have met events from after a growth.
+        // Checked after the read, which may have returned events stored after a partition increase.
         if self.is_assignment_stale() {
             self.plan.unreadable(due.lane);
             return Ok(false);
         }
         if self.keys.as_mut().is_some_and(|keys| keys.must_learn_before(&batches)) {
-            // They are read again: their memory is needed for that.
+            // Drop these batches and read them again later, because indexing needs their memory.
             self.plan.again(due.lane);
             return Ok(false);
         }
@@ -137,7 +139,7 @@ impl Subscription {
         Ok(is_little)
     }
 
-    /// Puts batches of a lane to what is sent next, in the reader's format.
+    /// Packs a lane's batches in the reader's format.
     async fn give(
         &mut self,
         lane: Lane,
@@ -197,7 +199,7 @@ impl Subscription {
         Ok(())
     }
 
-    /// Responses for whole batches were copied from what another reader got.
+    /// Accounts for whole batches whose responses were copied from another reader.
     fn have_copied(
         &mut self,
         lane: Lane,
@@ -231,7 +233,7 @@ impl Subscription {
         }
     }
 
-    /// Sends what is put together.
+    /// Sends the packed responses.
     async fn flush(&mut self, out: &ResponseStream<Answers>) -> Result<(), End> {
         if let Some(answers) = self.packing.take() {
             self.hand_over(out, answers).await?;
@@ -242,8 +244,8 @@ impl Subscription {
         Ok(())
     }
 
-    /// Opens a batch that is not sent as it is, with the permit for what that takes. Holders of this permit never wait for the one for
-    /// delivery, so there is no deadlock.
+    /// Prepares a batch for splitting and returns the permit for the extra memory, or `None` if the batch is sent
+    /// unchanged. Holders of this permit never wait for a delivery permit, so there is no deadlock.
     async fn open(
         &self,
         out: &ResponseStream<Answers>,
@@ -272,19 +274,20 @@ impl Subscription {
         let parts = if most == 0 && bytes <= OPENED_HERE {
             open()?
         } else {
-            // Decompressing is for a blocking thread.
+            // Decompress on a blocking thread.
             let opened = tokio::task::spawn_blocking(open).await;
             opened.map_err(|_| End::Error(self.gateway.not_ready()))??
         };
         if takes_whole && parts.are_all_given() {
             return Ok(None);
         }
-        // The rest is returned.
+        // Release the unused part of the permit.
         drop(room.split(most.saturating_sub(parts.bytes())));
         Ok(Some((parts, room)))
     }
 
-    /// Reads the next batches of a lane, with their permit; none: it must be read elsewhere, or later.
+    /// Reads the next batches of a lane, with their permit. Returns `None` if the lane must be read later or from
+    /// another source.
     async fn read(&mut self, due: DueRead, out: &ResponseStream<Answers>) -> Result<Option<LaneRead>, End> {
         let (gateway, holdings) = (self.gateway.clone(), self.holdings.clone());
         let (budget, limit) = self.read_at_once();
@@ -337,7 +340,7 @@ impl Subscription {
         }
     }
 
-    /// Waits for a read, which may take long for want of memory. Meanwhile the reader gets signs of life.
+    /// Awaits `future`, which may wait a long time for memory, and sends keepalive marks meanwhile.
     async fn while_alive<T>(
         &mut self,
         out: &ResponseStream<Answers>,
@@ -347,7 +350,7 @@ impl Subscription {
         if let Poll::Ready(read) = futures::poll!(reading.as_mut()) {
             return Ok(read);
         }
-        // What is at hand does not wait for what must be fetched.
+        // Send the packed responses instead of delaying them behind a slow read.
         self.flush(out).await?;
         loop {
             tokio::select! {
@@ -363,12 +366,12 @@ impl Subscription {
         }
     }
 
-    /// What is here of a deleted stream is what counts, and the latest event of a key is that of those here.
+    /// Deleted streams and latest-by-key reads use only the events stored in this region.
     fn may_read_elsewhere(&self) -> bool {
         !self.is_deleted && self.keys.is_none()
     }
 
-    /// A mark: the cursor, and whether the reader has caught up.
+    /// Builds a mark with the cursor and whether the reader has caught up.
     pub(super) fn mark(&mut self) -> Out {
         self.placed_at = Instant::now();
         let caught_up = self.marked && self.plan.has_caught_up() && self.gateway.is_ready();
@@ -382,19 +385,19 @@ impl Subscription {
         self.said_at + QUIET_AT_MOST
     }
 
-    /// Sends a mark if the queue is empty: a reader with something to read needs none.
+    /// Sends a mark only if the queue is empty. A reader with pending responses needs no keepalive.
     pub(super) fn give_sign_of_life(&mut self, out: &ResponseStream<Answers>, mark: Out) {
         let _ = out.answers.try_send((framed(mark), BytePermit::default()));
         self.said_at = Instant::now();
     }
 
-    /// Sends a response after all that was given before.
+    /// Flushes the packed responses, then sends `response`.
     pub(super) async fn send(&mut self, out: &ResponseStream<Answers>, response: Out) -> Result<(), End> {
         self.flush(out).await?;
         self.hand_over(out, (framed(response), BytePermit::default())).await
     }
 
-    /// Queues responses. A reader that reads nothing for `slow_reader` is cut off.
+    /// Queues a chunk of responses. A reader that consumes nothing for `slow_reader` is disconnected.
     async fn hand_over(&mut self, out: &ResponseStream<Answers>, answers: Answers) -> Result<(), End> {
         self.said_at = Instant::now();
         self.queue_room(out).await?.send(answers);

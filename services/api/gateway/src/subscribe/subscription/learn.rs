@@ -1,5 +1,5 @@
-//! Reads what a subscription must know before it can give only the latest event of each key: first all that the reader has not
-//! read, and where lanes are late a part of what it has.
+//! Builds the key index of a latest-by-key subscription. It scans all unread events first, and some already read events
+//! when lanes arrive late.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,21 +23,20 @@ use meridian_reads::lane_read::{LaneBatch, LaneRead, committed, read_with_room};
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::response_stream::ResponseStream;
 
-/// How long a region may lack events that the reader got in another one.
+/// How long to wait for this region to receive events that the reader already read in another region.
 const LACKS_AT_MOST: Duration = Duration::from_secs(10);
-/// How soon that is looked at again.
 const AGAIN_AFTER: Duration = Duration::from_millis(100);
 
-/// The keys of a subscription that gives only the latest event of each.
+/// The key index and scan progress of a latest-by-key subscription.
 pub(super) struct KnownKeys {
     newest: Arc<Mutex<NewestByKey>>,
-    /// What the reader had of each lane when it began.
+    /// For each lane, the events before the start cursor that are not indexed yet.
     had: Vec<Had>,
-    /// What must be learned before anything is given.
+    /// The scan that must finish before more events are delivered.
     next: Option<Lesson>,
 }
 
-/// The events `[start, noted)` of a lane, which are not noted, though the reader has them.
+/// The events `[start, indexed_from)` of a lane, which the reader has read but which are not indexed.
 struct Had {
     lane: Lane,
     start: Offset,
@@ -45,9 +44,9 @@ struct Had {
 }
 
 enum Lesson {
-    /// What the reader has not read.
+    /// Scans the events after the reader's cursor.
     Unread,
-    /// What it has, and was stored at this time or later.
+    /// Scans the already read events that were stored at or after this HLC.
     Since(Hlc),
 }
 
@@ -60,12 +59,11 @@ impl KnownKeys {
         self.newest.clone()
     }
 
-    /// Whether something must be learned.
     pub fn must_learn(&self) -> bool {
         self.next.is_some()
     }
 
-    /// The same, before the next batches of a lane can be given.
+    /// Schedules a scan if one is needed before `batches` can be delivered, and returns whether it did.
     pub fn must_learn_before(&mut self, batches: &[LaneBatch]) -> bool {
         let first = batches.iter().find(|batch| batch.events > 0);
         let since = first.and_then(|first| self.newest.lock().lacks(Hlc(first.hlc)));
@@ -75,7 +73,7 @@ impl KnownKeys {
 }
 
 impl Subscription {
-    /// Learns what must be known next. Meanwhile the reader gets signs of life.
+    /// Runs the pending scan, sending keepalive marks meanwhile.
     pub(super) async fn learn(&mut self, out: &ResponseStream<Answers>) -> Result<(), End> {
         let Some(keys) = &mut self.keys else { return Ok(()) };
         let Some(lesson) = keys.next.take() else { return Ok(()) };
@@ -110,7 +108,8 @@ struct Learner {
 }
 
 impl Learner {
-    /// Notes all events from a cursor on, up to open transactions: what is behind those counts as still to come. Gives what is before it.
+    /// Indexes all events from `cursor` up to any open transaction. Events beyond that are treated as future events.
+    /// Returns the ranges before the cursor.
     async fn learn_unread(self, begins: Cursor) -> Result<Vec<Had>, ApiError> {
         let mut had = Vec::new();
         for extent in self.held(&begins).await? {
@@ -122,7 +121,7 @@ impl Learner {
         Ok(had)
     }
 
-    /// Notes the events that the reader had, as far as they were stored at this time or later.
+    /// Indexes the already read events that were stored at or after `since`.
     async fn learn_since(self, since: Hlc, mut had: Vec<Had>) -> Result<Vec<Had>, ApiError> {
         for Had { lane, start, noted } in &mut had {
             let first = self.first_since(since, *lane, *start, *noted).await?;
@@ -133,16 +132,17 @@ impl Learner {
         Ok(had)
     }
 
-    /// What the region holds: at least what the reader has. Else it might be given an older event than one that only it knows.
+    /// Returns the stream's extents once they cover `cursor`. Otherwise the reader could be sent an event older than
+    /// one that it has and this region lacks.
     async fn held(&self, begins: &Cursor) -> Result<Vec<Extent>, ApiError> {
         let mut since = Instant::now();
         loop {
-            // Of a stream that was deleted the subscription tells next.
+            // The subscription reports the stream's deletion next.
             let Some(row) = self.gateway.row_to_read(begins.stream, false) else { return Ok(Vec::new()) };
             let shards = self.gateway.reads().shards_of_stream(&row);
             let extents = match self.gateway.reads().extents(row.id, shards, None).await {
                 Err(error) if error.reason == Reason::ShardUnreachable => {
-                    // It is waited for, as by all readers.
+                    // Wait indefinitely for an unreachable shard, as all readers do.
                     since = Instant::now();
                     continue;
                 }
@@ -164,7 +164,8 @@ impl Learner {
         }
     }
 
-    /// The first of the events `[start, end)` that was stored at this time or later, or the end. Within a lane this time only goes forward.
+    /// Returns the first offset in `[start, end)` stored at or after `since`, or `end`. HLCs never decrease within a
+    /// lane.
     async fn first_since(
         &self,
         since: Hlc,
@@ -173,7 +174,7 @@ impl Learner {
         end: Offset,
     ) -> Result<Offset, ApiError> {
         let (mut start, mut end) = (start, end);
-        // Mostly there is none.
+        // Probe the last offset first, because usually no event is that recent.
         let mut middle = end.0.saturating_sub(1);
         while start < end {
             let (batches, _room) = self.read(lane, Offset(middle)).await?;
@@ -187,12 +188,12 @@ impl Learner {
         Ok(end)
     }
 
-    /// Notes the events `[next, end)`, and what else is in their batches.
+    /// Indexes the batches that contain the offsets `[next, end)`.
     async fn note(&self, lane: Lane, mut next: Offset, end: Offset) -> Result<(), ApiError> {
         while next < end {
             let (batches, _room) = self.read(lane, next).await?;
             next = batches.last().map_or(end, LaneBatch::next);
-            // The batches are decompressed one after the other.
+            // Batches are decompressed one at a time, so one batch's worth of memory is enough.
             let _opened = self.gateway.budgets().opened.acquire(BATCH_BYTES as u64).await;
             let newest = self.newest.clone();
             let noting = tokio::task::spawn_blocking(move || {
@@ -205,13 +206,13 @@ impl Learner {
         Ok(())
     }
 
-    /// The next batches of a lane, from whichever node serves it. As other readers it waits for nodes and repairs.
+    /// Reads a lane's next batches from any node that serves it, waiting for unreachable nodes and repairs.
     async fn read(&self, lane: Lane, from: Offset) -> Result<(Vec<LaneBatch>, BytePermit), ApiError> {
         let mut repairs = AwaitedRepairs::default();
         loop {
             match self.try_read(lane, from).await {
                 Ok((batches, _, room)) if !batches.is_empty() => return Ok((batches, room)),
-                // It is read at another node now, which is a little behind; or a transaction is open there.
+                // The read went to a slightly lagging replica, or a transaction is still open there.
                 Ok(_) => tokio::time::sleep(AGAIN_AFTER).await,
                 Err(error) if error.reason == Reason::ShardUnreachable => {}
                 Err(error) if error.reason == Reason::Damaged && repairs.met(lane, Instant::now()) => {

@@ -1,7 +1,7 @@
 //! Applies [`LaneMerge`] to a subscription's reads, and buffers the batches that it holds back.
 //!
-//! Shards are mirrored independently, so the end of a mirrored lane in this region need not be its end. In a grown stream, a batch also
-//! waits for the events that the origin reports in the other lanes of its family.
+//! Shards are mirrored independently, so a mirrored lane may continue beyond its end in this region. After a partition
+//! increase, a batch therefore also waits for the events that the origin reports in the other lanes of its family.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,16 +24,16 @@ use meridian_transport::byte_budget::BytePermit;
 /// The lanes of a family share this many bytes per read while they wait for each other.
 const FAMILY_READ_BYTES: usize = 256 * 1024;
 const MIN_READ_BYTES: usize = 4 * 1024;
-/// More is not buffered for one lane, but read again.
+/// Maximum bytes buffered for one lane. Larger reads are discarded and read again.
 const MAX_BUFFER_BYTES: usize = 128 * 1024;
-/// How often the time of a growth is looked up while it is unknown.
+/// How often to look up the time of a partition increase while it is unknown.
 const DATE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The merge of one subscription.
+/// The lane merge and its buffers for one subscription.
 pub(super) struct Merge {
     lanes: LaneMerge,
     buffers: BTreeMap<Lane, Buffer>,
-    /// When the time of the growth was last looked up for each origin.
+    /// When the time of the partition increase was last looked up for each origin.
     dated: BTreeMap<Origin, Instant>,
     bounds: Bounds,
 }
@@ -48,13 +48,13 @@ impl Merge {
 /// Bounds the HLC of the batches that lanes have still to deliver.
 struct Bounds {
     order: Order,
-    /// The other regions that write the stream; empty if it never grew.
+    /// The other regions that write to the stream. Empty if no partitions were ever added.
     mirrors: BTreeMap<Origin, Mirror>,
 }
 
 struct Mirror {
     shared: Arc<SharedEnds>,
-    /// The ends that the merge uses.
+    /// The snapshot of the origin's end offsets that the merge currently uses.
     ends: Arc<OriginEnds>,
 }
 
@@ -85,7 +85,7 @@ impl Subscription {
         self.retry_held();
     }
 
-    /// Takes the ends that origins have reported.
+    /// Applies the end offsets that origins have reported.
     pub(super) fn hear_origins(&mut self) {
         let Some(merge) = &mut self.merge else { return };
         let mut has_changed = false;
@@ -135,7 +135,8 @@ impl Subscription {
         }
     }
 
-    /// Takes the buffered batches that may be delivered now, with the lane's end; none: the lane must be read.
+    /// Takes the buffered batches that may be delivered now, with the lane's end offset. Returns `None` if the lane
+    /// must be read.
     pub(super) fn take_buffered(&mut self, due: DueRead) -> Option<(Vec<LaneBatch>, Offset)> {
         let mut buffer = self.merge.as_mut()?.buffers.remove(&due.lane)?;
         if buffer.batches.first()?.base > due.from {
@@ -152,7 +153,7 @@ impl Subscription {
         );
         let batches = buffer.batches.drain(..released).collect();
         if buffer.batches.is_empty() {
-            // The lane may have grown since it was read.
+            // The lane may have received new events since it was read.
             self.plan.again(due.lane);
         } else {
             merge.buffers.insert(due.lane, buffer);
@@ -160,7 +161,8 @@ impl Subscription {
         Some((batches, end))
     }
 
-    /// Removes from a fresh read the batches that must wait for other lanes. False: the lane's source was lost, so discard the read.
+    /// Removes from a fresh read the batches that must wait for other lanes. Returns `false` if the lane's source was
+    /// lost and the read must be discarded.
     pub(super) async fn hold_back(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end: Offset) -> bool {
         let Some(partitions) = self.merge.as_ref().map(|merge| merge.lanes.partitions()) else { return true };
         // Both checks follow the read, so that they cover everything that was stored before its batches.
@@ -192,7 +194,7 @@ impl Subscription {
         );
         let held = batches.split_off(released);
         let bytes: usize = held.iter().map(|batch| batch.batch.len()).sum();
-        // Not the delivery budget: lanes that keep a part of it while they wait for other lanes' reads could deadlock.
+        // Avoid the delivery budget: lanes that hold part of it while waiting for other lanes' reads could deadlock.
         let budget = &self.gateway.budgets().cursors;
         if (1..=MAX_BUFFER_BYTES).contains(&bytes)
             && budget.taken() < budget.capacity() / 2
@@ -202,7 +204,7 @@ impl Subscription {
         }
     }
 
-    /// Queues the lane that may go on after the plan has taken a read of `lane`.
+    /// Queues the lane that can proceed after a read of `lane` was applied.
     pub(super) fn advance_merge(&mut self, lane: Lane) {
         let Some(merge) = &self.merge else { return };
         if merge.lanes.held_at(lane).is_some() {
@@ -214,7 +216,8 @@ impl Subscription {
         }
     }
 
-    /// Looks up since when an origin has the last partition. A reader that starts long after that has nothing to merge.
+    /// Looks up when an origin first wrote to the last partition. A reader that starts long after that has nothing to
+    /// merge.
     async fn date_growth(&mut self, lane: Lane) {
         let Some(merge) = &mut self.merge else { return };
         let last = Lane { partition: Partition(merge.lanes.partitions().saturating_sub(1)), ..lane };
@@ -230,7 +233,7 @@ impl Subscription {
     }
 }
 
-/// The HLC of a lane's first retained batch; none: it has none, or cannot be reached.
+/// Returns the HLC of a lane's first retained batch, or `None` if the lane is empty or unreachable.
 async fn first_stored(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
     let shard = gateway.reads().shard_of(lane)?;
     let extents = gateway.reads().extents(lane.stream, [shard], None).await.ok()?;
@@ -240,7 +243,8 @@ async fn first_stored(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
 }
 
 impl Bounds {
-    /// Which lanes the merge waits for. It does not wait for the transactions of an origin that the reader was told is stalled.
+    /// Returns the `unread` callback for [`LaneMerge`]. The merge does not wait for transactions of an origin that was
+    /// reported to the reader as stalled.
     fn unread(
         &self,
         plan: &ReadPlan,

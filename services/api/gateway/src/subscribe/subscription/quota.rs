@@ -1,4 +1,5 @@
-//! A subscription under a quota: it reads nothing while it waits for its turn, so it holds no memory then, and is not taken for slow.
+//! Applies egress quotas to a subscription. A throttled subscription reads nothing, so it holds no memory and is not
+//! treated as a slow reader.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use crate::gateway::quota_table::account::{Payer, TurnIs};
 use crate::gateway::quota_table::limit::Limit;
 use meridian_transport::byte_budget::ByteBudget;
 
-/// It reads no more at once than one of so many parts of what it may in a second, so that others of its tenant get their turns.
+/// One read uses at most this fraction (1/n) of the per-second quota, so that the tenant's other readers get a share.
 const READS_A_SECOND: u64 = 4;
 
 impl Subscription {
@@ -17,7 +18,7 @@ impl Subscription {
         self.gateway.payer(self.row.tenant)
     }
 
-    /// When it is to ask again whether it may read; none: it may now.
+    /// Returns when to check the quota again, or `None` if the subscription may read now.
     pub(super) fn held_until(&mut self) -> Option<Instant> {
         loop {
             if self.turn.is_none() {
@@ -31,7 +32,7 @@ impl Subscription {
         }
     }
 
-    /// The budget for what it reads, and how many bytes that may be at once.
+    /// Returns the memory budget for reads and the maximum bytes of one read.
     pub(super) fn read_at_once(&self) -> (Arc<ByteBudget>, usize) {
         let payer = self.payer();
         let budget = payer.reader_budgets().map_or(&self.gateway.budgets().delivery, |own| &own.delivery);
@@ -41,7 +42,7 @@ impl Subscription {
         (budget.clone(), self.gateway.config().subscriber_buffer_bytes.min(most).max(1))
     }
 
-    /// The budget for the batches that it opens.
+    /// Returns the memory budget for decompressing and splitting batches.
     pub(super) fn opened_budget(&self) -> Arc<ByteBudget> {
         self.payer().reader_budgets().map_or(&self.gateway.budgets().opened, |own| &own.opened).clone()
     }

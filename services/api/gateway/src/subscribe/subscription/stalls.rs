@@ -10,7 +10,6 @@ use meridian_metadata::placement::Skip;
 use meridian_overview::STALLED_AFTER;
 use meridian_types::Offset;
 
-/// The most transactions that a mark names.
 const MARK_LIMIT: usize = 100;
 
 impl Subscription {
@@ -18,7 +17,8 @@ impl Subscription {
     pub(super) fn stalled_now(&self) -> Vec<v1::StalledTransaction> {
         let (gateway, notes) = (&self.gateway, self.gateway.reads().world_notes());
         let stalled = self.plan.blocked().filter(|(lane, offset, hlc)| {
-            // Recent ones may still end through a relay. The origin's clock may be ahead.
+            // Recent transactions may still complete through a relay. The origin's clock may be ahead, hence
+            // `abs_diff`.
             let age_ms = gateway.clock().now().0.abs_diff(hlc.time().0);
             let is_unreachable = notes.stalls.lock().is_unreachable(lane.origin.region, notes.now());
             is_unreachable
@@ -30,7 +30,8 @@ impl Subscription {
         rows.take(MARK_LIMIT).collect()
     }
 
-    /// A skip appends nothing to a lane, so nothing else wakes its readers.
+    /// Requeues lanes whose blocking transaction was skipped. A skip appends nothing, so nothing else wakes their
+    /// readers.
     pub(super) fn resume_skipped(&mut self) {
         let skipped = self
             .plan
@@ -43,7 +44,7 @@ impl Subscription {
     }
 }
 
-/// Names a transaction, and says what its state means for readers.
+/// Builds the report entry for a transaction, including what its state means for readers.
 pub fn describe_transaction(
     gateway: &Gateway,
     lane: Lane,

@@ -1,4 +1,5 @@
-//! What a share session holds: the partitions that its client fetches, and the leases behind the offsets that it was given. Pure: time comes in.
+//! State of a share session: the partitions that its client fetches, and the lease of each delivered offset. It does no
+//! I/O; the caller passes in the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,41 +11,41 @@ use meridian_coordination::kafka::assignors::TopicPartition;
 
 use super::room::{Room, Taken};
 
-/// The most partitions of a session, and the most events that it has at a time.
+/// Per-session limits on partitions and outstanding leases.
 const PARTITIONS: usize = 5_000;
 const LEASES: usize = 10_000;
-/// What a session takes, each of its partitions, and each lease.
+/// Memory charged per session, per partition and per lease.
 const SESSION_BYTES: usize = 2 << 10;
 const PARTITION_BYTES: usize = 48;
 const LEASE_BYTES: usize = 200;
 
-/// An event as Kafka's clients name it: a partition, and an offset there.
+/// The partition and offset by which Kafka clients identify an event.
 pub(crate) type Place = (TopicPartition, i64);
 
-/// An event that a client has.
+/// The lease on an event that was delivered to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Lease {
     pub stream: Arc<str>,
-    /// What the bus knows it by.
+    /// Identifies the lease to the backend.
     pub token: Bytes,
     pub until: Instant,
-    /// For how long it was given, and is renewed.
+    /// Length of the lease, and of each renewal.
     pub lasts: Duration,
 }
 
-/// What a client says of an event.
+/// Kafka's acknowledge type for an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It has found none at that offset.
+    /// The client found no event at the offset.
     Gap,
     Accept,
     Release,
     Reject,
-    /// It needs more time.
+    /// The client needs more time.
     Renew,
 }
 
-/// What it says of offsets that follow each other: one of Kafka's numbers for all, or one for each.
+/// Acknowledgements for a range of offsets: one type code for the whole range, or one per offset.
 #[derive(Clone, Debug)]
 pub(crate) struct Said {
     pub first: i64,
@@ -66,18 +67,18 @@ impl Said {
     }
 }
 
-/// What comes of all that is said of a partition.
+/// A partition's acknowledgements, matched to their leases.
 #[derive(Debug, Default)]
 pub(crate) struct Judged {
     pub leases: Vec<(Place, Lease, Verdict)>,
-    /// Something is said of an event that the session does not have.
+    /// Whether an acknowledged offset has no lease in this session.
     pub has_strangers: bool,
 }
 
-/// See the module.
+/// The epoch, partitions and leases of a share session.
 #[derive(Debug)]
 pub(crate) struct Holding {
-    /// Of the next request.
+    /// Epoch expected in the next request.
     epoch: i32,
     partitions: BTreeSet<TopicPartition>,
     leases: BTreeMap<Place, Lease>,
@@ -85,13 +86,13 @@ pub(crate) struct Holding {
 }
 
 impl Holding {
-    /// None: the node has no room for it.
+    /// Returns `None` if the memory budget is exhausted.
     pub fn new(room: &Room) -> Option<Self> {
         let taken = room.take(SESSION_BYTES)?;
         Some(Self { epoch: 1, partitions: BTreeSet::new(), leases: BTreeMap::new(), taken })
     }
 
-    /// Whether a request of this epoch is the next one. Then it is counted.
+    /// Increments the session epoch and returns `true` if `epoch` is the expected one.
     pub fn step(&mut self, epoch: i32) -> bool {
         let is_next = epoch == self.epoch;
         if is_next {
@@ -100,10 +101,10 @@ impl Holding {
         is_next
     }
 
-    /// Fetches some more partitions from now on, and others no longer. What it has of these can still be settled.
+    /// Adds and removes partitions, and returns the new set. Leases on removed partitions can still be settled.
     ///
     /// # Errors
-    /// They are too many, and the session is of no use any more.
+    /// There are too many partitions. The session is then unusable.
     pub fn follow(
         &mut self,
         more: impl Iterator<Item = TopicPartition>,
@@ -120,7 +121,8 @@ impl Holding {
         Ok(self.partitions.iter().copied().collect())
     }
 
-    /// How many events more it may have. Leases that are over are kept while there is room: the bus takes a late word if nobody else has the event yet.
+    /// Returns how many more events the session may lease. Expired leases are kept while there is capacity, because the
+    /// backend accepts a late acknowledgement until the event is redelivered.
     pub fn may_take(&mut self, wanted: usize, now: Instant) -> usize {
         let fits = |own: &mut Self| own.leases.len() + wanted <= LEASES && own.make_room(wanted);
         if !fits(self) {
@@ -128,12 +130,12 @@ impl Holding {
         }
         let most = wanted.min(LEASES.saturating_sub(self.leases.len()));
         let has_room = self.make_room(most);
-        // Who waits for events does not keep others from theirs.
+        // Release the reservation, so that a waiting fetch does not block other sessions.
         self.make_room(0);
         if has_room { most } else { 0 }
     }
 
-    /// False: the node has no room for them.
+    /// Stores leases. Returns `false` if the memory budget is exhausted.
     pub fn keep(&mut self, leases: &[(Place, Lease)]) -> bool {
         let has_room = self.make_room(leases.len());
         if has_room {
@@ -142,10 +144,10 @@ impl Holding {
         has_room
     }
 
-    /// The leases of which a client says something. It has them until they are [settled](Self::settled), so it can say the same again.
+    /// Matches acknowledgements to leases. The leases remain until [`Self::on_settled`], so the client can retry.
     ///
     /// # Errors
-    /// Offsets do not rise, or a verdict is unknown or missing.
+    /// Offsets are not ascending, or an acknowledge type is unknown or missing.
     pub fn judge(&self, partition: TopicPartition, all: &[Said]) -> Result<Judged, ResponseError> {
         let (mut judged, mut before) = (Judged::default(), -1);
         for said in all {
@@ -165,7 +167,7 @@ impl Holding {
         Ok(judged)
     }
 
-    /// The bus has heard of a lease.
+    /// Removes a lease that the backend has settled.
     pub fn settled(&mut self, place: &Place, lease: &Lease) {
         if self.leases.get(place).is_some_and(|own| own.token == lease.token) {
             self.leases.remove(place);
@@ -173,19 +175,19 @@ impl Holding {
         }
     }
 
-    /// The bus has made a lease begin anew.
+    /// Extends a lease that the backend has renewed.
     pub fn renewed(&mut self, place: &Place, lease: &Lease, now: Instant) {
         if let Some(own) = self.leases.get_mut(place).filter(|own| own.token == lease.token) {
             own.until = now + own.lasts;
         }
     }
 
-    /// All leases, which it has no more.
+    /// Removes and returns all leases.
     pub fn give_up(&mut self) -> Vec<Lease> {
         std::mem::take(&mut self.leases).into_values().collect()
     }
 
-    /// Has its memory count, with that of so many leases more.
+    /// Resizes the memory reservation to the current usage plus `extra_leases`. Returns whether that fits.
     fn make_room(&mut self, more: usize) -> bool {
         let leases = (self.leases.len() + more) * LEASE_BYTES;
         self.taken.resize(SESSION_BYTES + self.partitions.len() * PARTITION_BYTES + leases)

@@ -1,7 +1,7 @@
-//! The members of share groups. Pure: time comes in.
+//! Tracks the members of share groups. It does no I/O; the caller passes in the time.
 //!
-//! Each has all partitions of what it reads, as the queue sees to it that an event is with one of them. So nobody waits for anybody, and nothing
-//! is lost with a coordinator: members join the next one.
+//! Every member is assigned all partitions of its topics, because the work queue delivers each event to one of them. So
+//! there are no rebalances, and a failed coordinator loses nothing: the members join the next one.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,22 +14,22 @@ use uuid::Uuid;
 use super::room::{Room, Taken};
 use crate::coordinator::GroupName;
 
-/// Who is not heard for so long is gone, as in Kafka.
+/// A member is removed after this long without a heartbeat, as in Kafka.
 const SILENT: Duration = Duration::from_secs(45);
-/// How often it is looked who is.
+/// Minimum time between scans for expired members.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
-/// What a topic of a member takes besides its name.
+/// Memory charged per subscribed topic, in addition to its name.
 const TOPIC_BYTES: usize = 100;
 
-/// What a member is and does.
+/// A member's client details, subscription and assignment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Profile {
     pub client: Arc<str>,
     pub host: Arc<str>,
     pub rack: Option<Arc<str>>,
-    /// What it reads by its own word.
+    /// Topics that the member subscribes to.
     pub names: Vec<Arc<str>>,
-    /// Of these, the topics that it has, and how many partitions each has.
+    /// Partition count of each assigned topic.
     pub has: BTreeMap<Uuid, i32>,
 }
 
@@ -43,20 +43,20 @@ impl Profile {
 #[derive(Debug)]
 pub(crate) struct Member {
     pub profile: Profile,
-    /// Rises when it has something else.
+    /// Incremented when the assignment changes.
     pub epoch: i32,
     heard: Instant,
     taken: Taken,
 }
 
-/// The members of a group, by their ids.
+/// The members of one group, keyed by id.
 pub(crate) type Roster = BTreeMap<Arc<str>, Member>;
 
-/// See the module.
+/// The members of all share groups that this node coordinates.
 #[derive(Debug)]
 pub(crate) struct Members {
     room: Room,
-    /// None is without members.
+    /// Empty groups are removed.
     groups: HashMap<GroupName, Roster>,
     swept: Option<Instant>,
 }
@@ -66,7 +66,7 @@ impl Members {
         Self { room, groups: HashMap::new(), swept: None }
     }
 
-    /// The groups that have members now.
+    /// Removes expired members and returns the remaining groups.
     pub fn at(&mut self, now: Instant) -> &HashMap<GroupName, Roster> {
         if self.swept.is_none_or(|swept| swept + SWEEP_EVERY <= now) {
             self.swept = Some(now);
@@ -78,10 +78,10 @@ impl Members {
         &self.groups
     }
 
-    /// Takes a sign of life, with the epoch that the member knows; 0: it joins. Its epoch from now on.
+    /// Applies a heartbeat and returns the member's epoch. A `known_epoch` of 0 joins the group.
     ///
     /// # Errors
-    /// It has to join anew, or there is no room for it.
+    /// The member must rejoin, or the group or the memory budget is full.
     pub fn hear(
         &mut self,
         group: &GroupName,
@@ -101,7 +101,7 @@ impl Members {
             self.groups.entry(group.clone()).or_default().insert(id.into(), member);
             return Ok(1);
         };
-        // A lower one is of a member that has missed an answer.
+        // A lower epoch is accepted, because the member may have missed a response.
         if knows > member.epoch {
             return Err(ResponseError::FencedMemberEpoch);
         }

@@ -1,7 +1,8 @@
-//! What a node keeps of share groups (KIP-932): the members of those that it coordinates, and the sessions of whoever fetches here. Which event
-//! is whose, and how far a group has come, is the bus's: a share group is its work queue of that name, of each stream that it reads.
+//! Per-node state of share groups (KIP-932): the members of the groups that this node coordinates, and the sessions of
+//! clients that fetch here. Leases and progress are stored by the backend, in the work queue of the same name on each
+//! stream.
 //!
-//! Must never keep a lease that no client can settle any more: it is given back when its session ends, or its connection.
+//! Leases are released when their session or connection ends, so that none is left that no client can settle.
 
 pub(crate) mod holding;
 pub(crate) mod members;
@@ -19,11 +20,11 @@ use members::Members;
 use room::Room;
 use sharing::{Sharer, Sharing};
 
-/// See the module.
+/// The share group members and share sessions on this node.
 pub(crate) struct Shares<C: Caller> {
     pub room: Room,
     pub members: Mutex<Members>,
-    /// Not the connections': some clients fetch by one and acknowledge by another.
+    /// Stored per node, because some clients fetch on one connection and acknowledge on another.
     sessions: Mutex<HashMap<Sharer, Arc<Sharing<C>>>>,
 }
 
@@ -32,12 +33,12 @@ impl<C: Caller> Shares<C> {
         Self { members: Mutex::new(Members::new(room.clone())), room, sessions: Mutex::default() }
     }
 
-    /// A member's session.
+    /// Returns a member's session.
     pub fn find(&self, who: &Sharer) -> Option<Arc<Sharing<C>>> {
         self.sessions.lock().get(who).cloned()
     }
 
-    /// Ends a session, unless another one has its place already.
+    /// Closes a session, unless a newer one has replaced it.
     pub fn close(&self, sharing: &Arc<Sharing<C>>) {
         let mut sessions = self.sessions.lock();
         if sessions.get(&sharing.who).is_some_and(|known| Arc::ptr_eq(known, sharing)) {
@@ -46,7 +47,7 @@ impl<C: Caller> Shares<C> {
     }
 }
 
-/// The sessions that were opened by a connection. They end with it.
+/// The share sessions opened on one connection. Dropping this closes them.
 pub(crate) struct Opened<C: Caller> {
     shares: Arc<Shares<C>>,
     sessions: Mutex<Vec<Weak<Sharing<C>>>>,
@@ -57,10 +58,10 @@ impl<C: Caller> Opened<C> {
         Self { shares, sessions: Mutex::default() }
     }
 
-    /// Begins a member's session, in place of one that it has.
+    /// Opens a session for a member, replacing any existing one.
     ///
     /// # Errors
-    /// The node has no room for it.
+    /// The node's memory budget is exhausted.
     pub fn open(&self, caller: C, who: Sharer) -> Result<Arc<Sharing<C>>, ResponseError> {
         let sharing = Arc::new(Sharing::new(caller, who.clone(), &self.shares.room)?);
         self.shares.sessions.lock().insert(who, sharing.clone());

@@ -1,10 +1,11 @@
-//! The memory of share groups: members, sessions, leases and answers on their way. It counts with that of all groups of the node.
+//! Memory accounting for share groups: members, sessions, leases and in-flight responses. The counter is shared with
+//! the node's consumer groups.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// See the module. Clones are one.
+/// A memory limit in bytes. Clones share one counter.
 #[derive(Clone, Debug)]
 pub(crate) struct Room {
     taken: Arc<AtomicUsize>,
@@ -12,19 +13,19 @@ pub(crate) struct Room {
 }
 
 impl Room {
-    /// Nothing more is given once so much is taken, by whomever.
+    /// Creates a budget that rejects reservations that would raise the shared `used` counter above `limit`.
     pub fn new(taken: Arc<AtomicUsize>, most: usize) -> Self {
         Self { taken, most }
     }
 
-    /// So many bytes; none: they are not there now.
+    /// Returns `None` if `bytes` would exceed the limit.
     pub fn take(&self, bytes: usize) -> Option<Taken> {
         let mut taken = Taken { room: self.clone(), bytes: 0 };
         taken.resize(bytes).then_some(taken)
     }
 }
 
-/// Some of it, until this is dropped.
+/// Bytes reserved from a [`MemoryBudget`], released on drop.
 #[derive(Debug)]
 pub(crate) struct Taken {
     room: Room,
@@ -32,7 +33,7 @@ pub(crate) struct Taken {
 }
 
 impl Taken {
-    /// Has it be so many bytes. False: that is more than there is, and nothing has changed.
+    /// Changes the reserved size. Returns `false` and changes nothing if that would exceed the limit.
     pub fn resize(&mut self, bytes: usize) -> bool {
         let resized = |all: usize| {
             Some(all - self.bytes + bytes).filter(|all| bytes <= self.bytes || *all <= self.room.most)

@@ -1,4 +1,4 @@
-//! A member's share session at this node. Flows in: what is to become of its leases. Flows out: calls of the bus's queues.
+//! A member's share session on this node, and the work queue calls that settle its leases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,27 +16,27 @@ use super::room::Room;
 use crate::bus::Caller;
 use crate::coordinator::GroupName;
 
-/// The most events that the bus leases or settles at once.
+/// Maximum number of events that the backend leases or settles in one call.
 pub(crate) const EVENTS: usize = 1000;
-/// How long a lease lasts where a queue's settings say nothing else.
+/// Lease duration of a queue that does not configure one.
 pub(crate) const USUAL_LEASE_MS: i32 = 30_000;
 
-/// A member of a share group.
+/// Identifies a member of a share group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Sharer {
     pub group: GroupName,
     pub member: Arc<str>,
 }
 
-/// See the module. What it has when it is dropped is given back.
+/// A member's share session. Dropping it releases its leases.
 pub(crate) struct Sharing<C: Caller> {
     pub who: Sharer,
     pub holding: Mutex<Holding>,
-    /// Counts how often a stream was asked: they take turns.
+    /// Number of stream polls so far, used to rotate between streams.
     pub turn: AtomicUsize,
-    /// How long its last leases lasted. Clients want to be told also where they get none.
+    /// Duration of the latest leases. Clients expect it even in a response without events.
     pub lease_ms: AtomicI32,
-    /// Who opened it.
+    /// The client that opened the session.
     caller: C,
 }
 
@@ -46,12 +46,13 @@ impl<C: Caller> Sharing<C> {
         Ok(Self { who, holding, turn: AtomicUsize::new(0), lease_ms: USUAL_LEASE_MS.into(), caller })
     }
 
-    /// Has answers say that leases last so long.
+    /// Sets the lease duration that responses report.
     pub fn tell_lease(&self, lasts: Duration) {
         self.lease_ms.store(i32::try_from(lasts.as_millis().max(1)).unwrap_or(i32::MAX), Relaxed);
     }
 
-    /// Gives back all that it has. That try counts, as in Kafka: the event may be what ended its client.
+    /// Releases all leases. This counts as a delivery attempt, as in Kafka, because the event may have crashed the
+    /// client.
     pub fn give_up(&self) -> impl Future<Output = ()> + Send + use<C> {
         let (caller, group) = (self.caller.clone(), self.who.group.clone());
         let leases = self.holding.lock().give_up();
@@ -65,14 +66,14 @@ impl<C: Caller> Sharing<C> {
 
 impl<C: Caller> Drop for Sharing<C> {
     fn drop(&mut self) {
-        // Without one the node ends, and the leases when their time is over.
+        // Without a runtime the node is shutting down, and the leases are left to expire.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(self.give_up());
         }
     }
 }
 
-/// Has events be tried again. Where the bus does not hear of it, they are once their leases are over.
+/// Releases events for redelivery. If the call fails, they are redelivered when their leases expire.
 pub(crate) async fn give_back<C: Caller>(
     caller: &C,
     group: &GroupName,
@@ -85,7 +86,7 @@ pub(crate) async fn give_back<C: Caller>(
     }
 }
 
-/// Tells the queues what became of events. For each, in their order, whether it was still the client's.
+/// Sends the outcomes of leases to their queues. Returns, in the same order, whether each lease was still valid.
 pub(crate) async fn settle<C: Caller>(
     caller: &C,
     group: &GroupName,
@@ -114,7 +115,7 @@ pub(crate) async fn settle<C: Caller>(
                         .zip(answer.leases)
                         .for_each(|(at, told)| settled[*at] = Ok(told.error.is_none()));
                 }
-                // They are nobody's any more.
+                // The queue is gone, and its leases with it.
                 Err(error) if matches!(error.reason, Reason::GroupNotFound | Reason::StreamNotFound) => {}
                 Err(error) => {
                     let error = Arc::new(error);

@@ -1,4 +1,4 @@
-//! What a member says of its events, by ShareAcknowledge or along with a fetch, and in which session it does.
+//! Handles acknowledgements from ShareAcknowledge and ShareFetch, and looks up the share session of a request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,19 +24,19 @@ use crate::groups::{kept, per_topic};
 use crate::session::Session;
 use crate::topic::find;
 
-/// The epochs by which a session begins, and ends.
+/// Session epochs that open and close a share session.
 pub(super) const OPENS: i32 = 0;
 pub(super) const CLOSES: i32 = -1;
-/// Those of Kafka's clients have 22 or 36.
+/// Kafka clients use ids of 22 or 36 bytes.
 const MEMBER_BYTES: usize = 255;
 
-/// What is said, by partition.
+/// Acknowledgement batches by partition.
 pub(super) type Acknowledgements = BTreeMap<TopicPartition, Vec<Said>>;
-/// What has come of it.
+/// Result of the acknowledgements for each partition.
 pub(super) type Results = BTreeMap<TopicPartition, Result<(), Refused>>;
 
-/// The partitions of a request's topics, each with what is said of its events. A macro, as the two requests have the same fields in types of
-/// their own.
+/// Collects a request's partitions and their acknowledgements. This is a macro because the two requests have the same
+/// fields in different types.
 macro_rules! said_of {
     ($topics:expr) => {{
         let mut all = Acknowledgements::new();
@@ -56,7 +56,7 @@ macro_rules! said_of {
 }
 pub(super) use said_of;
 
-/// Whose session a request is of. Any node has sessions, whichever coordinates the group.
+/// Returns the key of a request's session. Any node can hold a session, not only the group's coordinator.
 pub(super) fn sharer<C: Caller>(
     caller: &C,
     group: Option<&GroupId>,
@@ -72,7 +72,7 @@ pub(super) fn sharer<C: Caller>(
     })
 }
 
-/// The session that a request goes on with, or ends.
+/// Returns the session that a request continues or closes, after checking its epoch.
 pub(super) fn resume<C: Caller>(
     session: &Session<C>,
     who: &Sharer,
@@ -85,13 +85,13 @@ pub(super) fn resume<C: Caller>(
     Ok(sharing)
 }
 
-/// Ends a session. Once the client is answered, others can have what it had.
+/// Closes a session. Its events are available to other members by the time the client gets the response.
 pub(super) async fn close<C: Caller>(session: &Session<C>, sharing: &Arc<Sharing<C>>) {
     session.groups().shares.close(sharing);
     sharing.give_up().await;
 }
 
-/// Tells the queues. Where a partition is refused, some of its events may be settled all the same.
+/// Settles acknowledged events with their queues. A partition that returns an error may still be partly settled.
 pub(super) async fn acknowledge<C: Caller>(
     caller: &C,
     sharing: &Sharing<C>,
@@ -130,7 +130,7 @@ pub(super) async fn acknowledge<C: Caller>(
         let refused = match settled {
             Ok(true) => continue,
             Ok(false) => lost(place.0),
-            // At this one clients say the same again; where they hear of another leader, they give up.
+            // Clients retry the acknowledgement after REQUEST_TIMED_OUT, but give up after a leader error.
             Err(error) if error.reason.is_passing() => {
                 Err(Refused::new(ResponseError::RequestTimedOut, &error.message))
             }
@@ -149,12 +149,12 @@ fn outcome(verdict: Verdict, lasts: Duration) -> Outcome {
         Verdict::Release => again("released by the Kafka client"),
         Verdict::Reject => Outcome::Reject("rejected by the Kafka client".to_owned()),
         Verdict::Renew => Outcome::ExtendMs(lasts.as_millis() as u64),
-        // Every offset that is given has an event, so this one was not handled.
+        // Every delivered offset has an event, so the client has not processed this one.
         Verdict::Gap => again("the Kafka client did not find the event in the fetch response"),
     }
 }
 
-/// Answers ShareAcknowledge. Also for how many milliseconds leases are renewed, which the message has no field for.
+/// Handles ShareAcknowledge. Also returns the lease duration in milliseconds, for which the response type has no field.
 pub(crate) async fn share_acknowledge<C: Caller>(
     session: &Session<C>,
     request: ShareAcknowledgeRequest,

@@ -1,4 +1,4 @@
-//! ShareFetch: hears what a member says of its events, and leases it the next ones of its session's partitions.
+//! Handles ShareFetch: applies a member's acknowledgements, then leases it the next events of its session's partitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,22 +26,22 @@ use crate::session::Session;
 use crate::topic::find;
 use crate::{Caller, Flow};
 
-/// The longest wait. That a client is gone shows only after it, and until then the events that it has wait too.
+/// A disconnect is noticed only after the wait, and until then the client's events stay leased.
 const WAIT: Duration = Duration::from_secs(5);
-/// Who reads several streams waits so long at one before it turns to the next. To wait at all of them at once would lease events that the
-/// answer has no room for, or that come after it.
+/// Wait per stream when a session reads several. Waiting on all of them at once would lease events that do not fit in
+/// the response, or that arrive after it.
 const TURN: Duration = Duration::from_millis(50);
-/// Clients ask again at once, whatever they are told. So who cannot be given anything is answered after this.
+/// Clients retry immediately after any response, so a fetch that cannot be served is delayed by this long.
 const PAUSE: Duration = Duration::from_millis(500);
-/// The bus renews for no less, and tells what is left of a lease, which may be a little less.
+/// Shortest renewal that the backend accepts. It reports the remaining time of a lease, which may be slightly less.
 const SHORTEST_LEASE: Duration = Duration::from_secs(1);
-/// Of a worker's name at the bus, what its client has chosen.
+/// Maximum length of the client id within a worker name.
 const CLIENT_BYTES: usize = 200;
 
-/// The lanes of a stream that a session fetches: as what its client knows each, and with which leader epoch.
+/// The lanes of one stream that a session fetches, each with its Kafka partition and leader epoch.
 type Lanes = BTreeMap<Lane, (TopicPartition, i32)>;
 
-/// Answers ShareFetch.
+/// Handles ShareFetch.
 pub(crate) async fn share_fetch<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -69,7 +69,7 @@ async fn answer<C: Caller>(
                 "a request that opens a share session must not contain acknowledgements",
             ));
         }
-        // It would end the session of a member whose id it has seen.
+        // Without this check, any client that knows a member's id could replace that member's session.
         let topics = per_topic(named.keys().map(|partition| (*partition, ()))).into_keys();
         let streams: Vec<_> =
             topics.filter_map(|id| Some(find::by_id(caller, id)?.stream().name.clone())).collect();
@@ -105,7 +105,7 @@ async fn answer<C: Caller>(
     Ok(response.with_acquisition_lock_timeout_ms(sharing.lease_ms.load(Relaxed)))
 }
 
-/// An answer in the making.
+/// Builds a ShareFetch response.
 struct Fetch<'a, C: Caller> {
     session: &'a Session<C>,
     sharing: &'a Sharing<C>,
@@ -126,7 +126,7 @@ impl<C: Caller> Fetch<'_, C> {
         (answer.error_code, answer.error_message) = (refused.error.code(), refused.message);
     }
 
-    /// Finds partitions, and refuses those that are not there.
+    /// Resolves partitions to lanes by stream, and sets an error on unknown ones.
     fn streams(&mut self, partitions: &[TopicPartition]) -> Vec<(StreamName, Lanes)> {
         let mut streams: BTreeMap<StreamName, Lanes> = BTreeMap::new();
         for (id, partitions) in per_topic(partitions.iter().map(|partition| (*partition, *partition))) {
@@ -145,7 +145,8 @@ impl<C: Caller> Fetch<'_, C> {
         streams.into_iter().collect()
     }
 
-    /// Asks one stream after the other, until one has events or the time is over. False: nothing can be given now.
+    /// Polls the streams in rotation until one has events or the deadline passes. Returns `false` if the fetch cannot
+    /// be served now.
     async fn gather(&mut self, mut streams: Vec<(StreamName, Lanes)>, events: usize, bytes: usize) -> bool {
         let events = self.sharing.holding.lock().may_take(events.min(EVENTS), Instant::now().into_std());
         let mut unasked = streams.len();
@@ -176,7 +177,7 @@ impl<C: Caller> Fetch<'_, C> {
         false
     }
 
-    /// The first one makes the queue.
+    /// Leases events from a stream's queue. The first call creates the queue.
     async fn receive(
         &self,
         stream: &StreamName,
@@ -201,15 +202,16 @@ impl<C: Caller> Fetch<'_, C> {
         let answer = self.session.caller().call(request).await;
         match answer {
             Ok(v1::ReceiveResponse { events, .. }) => Ok(events),
-            // It was deleted while the member waited, whose next call makes it anew.
+            // The queue was deleted during the wait. The next call recreates it.
             Err(error) if error.reason == Reason::GroupNotFound => Ok(Vec::new()),
-            // The answer says for how long.
+            // The response carries the throttle time.
             Err(error) if error.reason == Reason::QuotaExceeded => Ok(Vec::new()),
             Err(error) => Err(error),
         }
     }
 
-    /// Puts events into the answer, and gives back untried those that it has no room for. False: it has for none.
+    /// Adds leased events to the response, and releases those that do not fit without counting an attempt. Returns
+    /// `false` if none fit.
     async fn give(
         &mut self,
         stream: &StreamName,
@@ -222,17 +224,17 @@ impl<C: Caller> Fetch<'_, C> {
         let (mut leases, mut back, mut bytes) = (Vec::new(), Vec::new(), 0);
         let mut records: BTreeMap<(TopicPartition, i32), Vec<Record>> = BTreeMap::new();
         for leased in leased {
-            // A copy: the lease must not hold on to the events that it came with.
+            // Copy the token, so that the lease does not keep the events' buffer alive.
             let token = leased.lease.to_vec().into();
             let lasts = Duration::from_millis(leased.lease_ms);
             let lease =
                 Lease { stream: stream.clone(), token, until: now + lasts, lasts: lasts.max(SHORTEST_LEASE) };
-            // A node of the release before gives of all lanes.
+            // A node on the previous release ignores the lane filter.
             let asked = leased.lane.and_then(|lane| lanes.get(&Lane::try_from(&lane).ok()?));
             let found = asked.zip(leased.event.map(|event| Record::new(event, leased.tries)));
-            // Also one that does not fit counts, or smaller ones would pass it.
+            // Count events that do not fit as well, so that smaller ones cannot overtake them.
             bytes += found.as_ref().map_or(0, |(_, record)| record.most_bytes());
-            // As in Kafka the first one may be larger, or nobody would ever get it.
+            // As in Kafka, the first event may exceed the limit, or it could never be delivered.
             match found.filter(|_| leases.is_empty() || bytes <= most) {
                 Some((asked, record)) => {
                     leases.push(((asked.0, record.offset), lease));
@@ -245,7 +247,7 @@ impl<C: Caller> Fetch<'_, C> {
         for ((partition, epoch), records) in records {
             match batches(records, epoch) {
                 Ok(batches) => made.push((partition, batches)),
-                // Their tries count, so they end in the dead letters.
+                // These deliveries count as attempts, so the events are eventually dead-lettered.
                 Err(error) => self.refuse(partition, Refused::new(ResponseError::CorruptMessage, error)),
             }
         }
@@ -270,7 +272,8 @@ impl<C: Caller> Fetch<'_, C> {
     }
 }
 
-/// The bus may answer early. A timer that is over would still take until its next tick.
+/// Sleeps out the wait if the backend responded early. An elapsed timer is skipped, because it would still wait for the
+/// next tick.
 async fn sleep_unless_over(until: Instant) {
     if Instant::now() < until {
         sleep_until(until).await;

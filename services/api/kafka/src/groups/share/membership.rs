@@ -1,4 +1,4 @@
-//! Members of share groups: ShareGroupHeartbeat, ShareGroupDescribe.
+//! Handles ShareGroupHeartbeat and ShareGroupDescribe.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -23,9 +23,9 @@ use crate::groups::{kept, rights, text};
 use crate::session::Session;
 use crate::topic::{find, names};
 
-/// The epoch by which a member leaves.
+/// The epoch that a member sends to leave the group.
 const LEAVES: i32 = -1;
-/// So soon a member hears of new topics and partitions.
+/// Bounds how long a member takes to discover new topics and partitions.
 const NEXT_MS: i32 = 3_000;
 
 /// Whether a client may see a member. One whose topics are all hidden belongs to another team that uses the same group id.
@@ -41,7 +41,7 @@ pub(in crate::groups) fn has_members<C: Caller>(session: &Session<C>, name: &Gro
     members.any(|(_, member)| is_visible(session.caller(), member))
 }
 
-/// Answers ShareGroupHeartbeat.
+/// Handles ShareGroupHeartbeat.
 pub(crate) async fn share_group_heartbeat<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -63,7 +63,7 @@ pub(crate) async fn share_group_heartbeat<C: Caller>(
         .with_assignment(assignment)
 }
 
-/// A member's epoch, and what it has unless it knows.
+/// Returns the member's epoch, and its assignment unless the member already has it.
 async fn hear<C: Caller>(
     session: &Session<C>,
     request: &ShareGroupHeartbeatRequest,
@@ -111,8 +111,11 @@ async fn hear<C: Caller>(
     Ok((epoch, (epoch != knows || said.is_some()).then_some(has)))
 }
 
-/// Makes a stream's queue where the group has settings for it: the first fetch would make it with the usual ones. And refuses the name of a
-/// consumer group: here a client shows what it is told, and of a fetch that is refused the number alone.
+/// Creates a stream's queue if the group has preset settings, because the first fetch would create it with the
+/// defaults.
+///
+/// Also rejects the name of a consumer group. Clients show the error message of a heartbeat, but only the code of a
+/// failed fetch.
 async fn prepare_queue<C: Caller>(caller: &C, stream: &StreamName, name: &GroupName) -> Result<(), Refused> {
     let Some(group) = either(caller, stream.as_str(), &name.name).await? else {
         if let Some(settings) = preset(caller, &name.name).await? {
@@ -125,11 +128,11 @@ async fn prepare_queue<C: Caller>(caller: &C, stream: &StreamName, name: &GroupN
     }
     let message =
         format!("{} is a consumer group on stream {stream}: give the share group another name", name.name);
-    // Not Kafka's GROUP_ID_NOT_FOUND, at which franz-go joins again at once, and for ever.
+    // Kafka returns GROUP_ID_NOT_FOUND here, but that makes franz-go rejoin in an endless loop.
     Err(Refused::new(ResponseError::InconsistentGroupProtocol, message))
 }
 
-/// Answers ShareGroupDescribe.
+/// Handles ShareGroupDescribe.
 pub(crate) async fn share_group_describe<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -153,7 +156,7 @@ pub(crate) async fn share_group_describe<C: Caller>(
 async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<DescribedGroup, Refused> {
     let caller = session.caller();
     let name = GroupName::of(caller, id)?;
-    // Who sees one of its queues sees the group.
+    // A client that can see one of the group's queues can see the group.
     if queues(caller, name.name.as_str()).await?.is_empty() {
         if !has_members(session, &name) {
             return Err(Refused::new(

@@ -1,8 +1,7 @@
-//! Share groups (KIP-932). Share group `mails` of topic `orders` is the work queue `mails` of stream `orders`; topic `eu.orders` is other lanes
-//! of the same queue.
+//! Handlers for share groups (KIP-932). Share group `mails` of topic `orders` is the work queue `mails` of stream
+//! `orders`; topic `eu.orders` maps to other lanes of the same queue.
 //!
-//! Flows in: requests of clients that were let in. Flows out: calls of the bus's queues on their behalf, and answers. Must never have an event
-//! leased to a client that would drop it: a session asks for its own partitions alone.
+//! A session leases events only from its own partitions, because its client would drop any others.
 
 mod acknowledge;
 mod fetch;
@@ -29,7 +28,7 @@ use meridian_wire::ApiError;
 use super::text;
 use crate::refusals;
 
-/// Why something is refused, and what is wrong, where the number alone does not say it.
+/// A Kafka error code, with a message if the code alone is unclear.
 #[derive(Clone, Debug)]
 struct Refused {
     error: ResponseError,
@@ -41,7 +40,7 @@ impl Refused {
         Self { error, message: Some(text(message)) }
     }
 
-    /// In an answer about a partition.
+    /// Converts a backend error to a partition-level error.
     fn of_partition(error: &ApiError) -> Self {
         Self::new(refusals::error(error), &error.message)
     }
@@ -53,14 +52,14 @@ impl From<ResponseError> for Refused {
     }
 }
 
-/// In an answer about a group.
+/// Converts a backend error to a group-level error.
 impl From<ApiError> for Refused {
     fn from(error: ApiError) -> Self {
         Self::new(refusals::of_group(&error), error.message)
     }
 }
 
-/// As answers have it.
+/// Returns the error code and message fields of a response.
 fn told<T>(result: &Result<T, Refused>) -> (i16, Option<StrBytes>) {
     result.as_ref().err().map_or((0, None), |refused| (refused.error.code(), refused.message.clone()))
 }

@@ -1,7 +1,7 @@
-//! Where a share group is, and has it go on elsewhere: DescribeShareGroupOffsets, AlterShareGroupOffsets, DeleteShareGroupOffsets.
+//! Handles DescribeShareGroupOffsets, AlterShareGroupOffsets and DeleteShareGroupOffsets.
 //!
-//! A partition's start offset is the first one of its lane that is not settled. A queue is moved as a whole: in lanes that are not named it goes
-//! on from there too, and what was settled behind that comes again.
+//! A partition's start offset is the first unsettled offset of its lane. A queue is reset as a whole: lanes that the
+//! request does not name also restart at their start offset, so events settled after it are redelivered.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,10 +35,10 @@ use crate::topic::find;
 use crate::topic::names::{self, Topic};
 use crate::{Caller, StreamView};
 
-/// The start offset of what a group does not read.
+/// Start offset of a partition that the group does not read.
 const NONE: i64 = -1;
 
-/// Where a stream's queue is; none: there is none.
+/// Returns the cursor of a stream's queue, or `None` if the queue does not exist.
 async fn start<C: Caller>(
     caller: &C,
     stream: &StreamView,
@@ -61,7 +61,7 @@ fn partitions_of(topic: &Topic) -> std::ops::Range<i32> {
     0..topic.stream().partitions.cast_signed()
 }
 
-/// Answers DescribeShareGroupOffsets.
+/// Handles DescribeShareGroupOffsets.
 pub(crate) async fn describe_share_group_offsets<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -86,7 +86,7 @@ async fn describe<C: Caller>(
     let name = GroupName::of(caller, &asked.group_id)?;
     let wanted: Vec<(TopicName, Vec<i32>)> = match asked.topics {
         Some(topics) => topics.into_iter().map(|topic| (topic.topic_name, topic.partitions)).collect(),
-        // Other regions' topics too, whether members read them or not: their events wait in the queue.
+        // Include other regions' topics even if no member reads them, because their events wait in the queue.
         None => {
             let queues = queues(caller, name.name.as_str()).await?;
             let streams: Vec<_> = queues.iter().filter_map(|queue| caller.known(stream_of(queue))).collect();
@@ -118,7 +118,7 @@ async fn describe<C: Caller>(
     Ok(topics)
 }
 
-/// A group that may be moved.
+/// Resolves a group id, and checks that the group has no members.
 fn unused<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, Refused> {
     let name = GroupName::of(session.caller(), id)?;
     if has_members(session, &name) {
@@ -130,7 +130,7 @@ fn unused<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, Refuse
     Ok(name)
 }
 
-/// Has a queue go on from other offsets in some lanes. One that is not there is made.
+/// Sets a queue's start offsets in the given lanes. Creates the queue if necessary.
 async fn begin_at<C: Caller>(
     caller: &C,
     name: &GroupName,
@@ -155,7 +155,7 @@ async fn begin_at<C: Caller>(
     Ok(())
 }
 
-/// Answers AlterShareGroupOffsets.
+/// Handles AlterShareGroupOffsets.
 pub(crate) async fn alter_share_group_offsets<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -198,7 +198,7 @@ async fn alter<C: Caller>(
     Ok(topics)
 }
 
-/// Answers DeleteShareGroupOffsets.
+/// Handles DeleteShareGroupOffsets.
 pub(crate) async fn delete_share_group_offsets<C: Caller>(
     session: &Session<C>,
     _version: i16,
@@ -243,7 +243,7 @@ async fn delete<C: Caller>(
             delete_on(caller, stream.name.as_str(), &name.name).await?;
             continue;
         }
-        // The queue stays for the other regions' topics. In these it begins as a new one would.
+        // Keep the queue for the other regions' topics, and reset the named ones to the start.
         let mut lanes = Vec::new();
         for topic in named.values() {
             lanes.extend(

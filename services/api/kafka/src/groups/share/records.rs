@@ -1,6 +1,7 @@
-//! Leased events as Kafka's clients take them: batches, and which try each event is. Pure.
+//! Encodes leased events as Kafka record batches with delivery counts.
 //!
-//! The batches are made anew, of the leased events alone. Those that are stored would bring a client a thousand events for one that it has.
+//! The batches are rebuilt from the leased events only. A stored batch could carry a thousand events for one that the
+//! client has leased.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::share_fetch_response::AcquiredRecords;
@@ -8,11 +9,11 @@ use meridian_batch::{BatchBuilder, BatchError, Codec, Event, HEADER_BYTES, Heade
 use meridian_types::{LogEpoch, Offset, Timestamp};
 use meridian_wire::v1;
 
-/// The most that the format adds to an event, and to each of its headers: lengths, and how far it is from the first one of its batch.
+/// Maximum encoding overhead per event and per header: lengths, and deltas from the first event of the batch.
 const AROUND_EVENT: usize = 36;
 const AROUND_HEADER: usize = 10;
 
-/// An event of a partition.
+/// A leased event with its offset and delivery count.
 #[derive(Debug)]
 pub(super) struct Record {
     pub offset: i64,
@@ -28,16 +29,16 @@ impl Record {
         Self { offset: offset.cast_signed(), tries: i16::try_from(tries).unwrap_or(i16::MAX), event }
     }
 
-    /// The most that it takes of an answer's bytes: it may be a batch by itself.
+    /// Returns an upper bound on the encoded size, assuming that the event needs its own batch.
     pub fn most_bytes(&self) -> usize {
         HEADER_BYTES + AROUND_EVENT + self.event.bytes() + AROUND_HEADER * self.event.headers.len()
     }
 }
 
-/// The events of one partition, in any order, as an answer has them.
+/// Encodes one partition's events, given in any order, as batches and acquired ranges.
 ///
 /// # Errors
-/// One is over the limits that it was published under.
+/// An event exceeds the limits that it was published under.
 pub(super) fn batches(mut all: Vec<Record>, epoch: i32) -> Result<(Bytes, Vec<AcquiredRecords>), BatchError> {
     all.sort_unstable_by_key(|record| record.offset);
     let (mut bytes, mut acquired) = (BytesMut::new(), Vec::new());

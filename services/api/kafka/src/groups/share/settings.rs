@@ -11,13 +11,13 @@ use crate::Caller;
 use crate::groups::bus_groups::{queue, queues, stream_of, stream_ref};
 use crate::topic::internal::PRESETS;
 
-/// How long it is waited until all nodes have heard of that stream.
+/// How long to wait for all nodes to learn of the presets stream.
 const PATIENCE_MS: u64 = 2000;
 
-/// Of each queue of a name that the client may see: its stream, and its settings.
+/// Returns the stream and settings of each visible queue with this name.
 ///
 /// # Errors
-/// No group can have that name, or those of the calls.
+/// The name is invalid, or a backend call fails.
 pub(crate) async fn settings_of_queues<C: Caller>(
     caller: &C,
     name: &str,
@@ -32,10 +32,10 @@ pub(crate) async fn settings_of_queues<C: Caller>(
     Ok(all)
 }
 
-/// Gives queues of a name other settings.
+/// Sets the settings of the queue `name` on each of the given streams.
 ///
 /// # Errors
-/// Those of the first call that is refused.
+/// The error of the first call that fails.
 pub(crate) async fn change_queues<C: Caller>(
     caller: &C,
     name: &str,
@@ -80,10 +80,11 @@ pub(crate) async fn store_preset<C: Caller>(
     caller.call(v1::PutShareGroupSettingsRequest { tenant: String::new(), settings }).await.map(drop)
 }
 
-/// The queue that keeps the settings of a group without any, for [`change_queues`]. Its stream is made if it is not there.
+/// Returns the stream and default settings to pass to [`put_queue_settings`] for a group without queues. Creates the
+/// presets stream if necessary.
 ///
 /// # Errors
-/// Those of `CreateStream`.
+/// `CreateStream` fails.
 pub(crate) async fn first_queue<C: Caller>(caller: &C) -> Result<(String, v1::QueueSettings), ApiError> {
     if caller.known(PRESETS).is_none() {
         let settings = Some(v1::StreamSettings { partitions: 1, ..Default::default() });
@@ -94,10 +95,10 @@ pub(crate) async fn first_queue<C: Caller>(caller: &C) -> Result<(String, v1::Qu
     Ok((PRESETS.to_owned(), v1::QueueSettings::default()))
 }
 
-/// What a new queue of a group begins with; none: nothing was set that the client may see.
+/// Returns the initial settings of a group's new queues, or `None` if the client can see no preset.
 ///
 /// # Errors
-/// The bus does not answer now.
+/// The backend is temporarily unavailable.
 pub(super) async fn preset<C: Caller>(
     caller: &C,
     name: &StreamName,
@@ -111,6 +112,6 @@ pub(super) async fn preset<C: Caller>(
         Err(error) if error.reason.is_passing() => return Err(error),
         Err(_) => None,
     };
-    // Each queue has dead letters of its own.
+    // Do not inherit the dead-letter stream, because each queue has its own.
     Ok(kept.map(|kept| v1::QueueSettings { dead_letters: String::new(), ..kept }))
 }

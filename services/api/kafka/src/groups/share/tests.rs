@@ -1,4 +1,4 @@
-//! Share groups as clients use them, on a bus in memory whose queues give what the test lays ready.
+//! Tests of the share group handlers against an in-memory backend with a scripted queue.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -29,13 +29,13 @@ use crate::groups::{delete_groups, list_groups};
 use crate::session::Session;
 use crate::topic::names::{self, Topic};
 
-/// The queues called `mails`. An event's lease is its value.
+/// Stands in for all queues named `mails`. An event's lease token is its value.
 #[derive(Default)]
 struct Queue {
     ready: Vec<v1::LeasedEvent>,
     settled: Vec<String>,
     cursor: Bytes,
-    /// What the next Settle is refused with.
+    /// Error to return from the next Settle call.
     refusal: Option<Reason>,
 }
 
@@ -50,7 +50,7 @@ fn mails() -> GroupId {
 }
 
 impl Rig {
-    /// Clients may do everything as `mails` and as `billing`, which is a consumer group.
+    /// Clients have all permissions for the share group `mails` and the consumer group `billing`.
     fn new() -> Self {
         let (bus, kept) = (FakeBus::default(), Arc::<Mutex<Queue>>::default());
         kept.lock().cursor = Cursor::start(bus.stream("orders", 2).id).to_bytes().into();
@@ -127,7 +127,7 @@ impl Rig {
         names::meant(name, |stream| self.bus.caller().known(stream)).unwrap()
     }
 
-    /// Lays events of a topic's first partition ready: offsets, tries and values.
+    /// Queues events in a topic's first partition, each given as offset, attempt count and value.
     fn ready(&self, topic: &str, events: &[(u64, u32, &'static str)]) {
         let lane = Some(self.topic(topic).lane(0).unwrap().into());
         self.queue.lock().ready.extend(events.iter().map(|&(offset, tries, value)| {
@@ -136,7 +136,7 @@ impl Rig {
         }));
     }
 
-    /// Of the first partition of some topics, with a verdict for each of some offsets.
+    /// Builds a fetch of each topic's first partition. `acks` holds offsets and acknowledge types.
     fn request(&self, epoch: i32, topics: &[&str], said: &[(i64, i8)]) -> ShareFetchRequest {
         let batches = said.iter().map(|&(offset, verdict)| {
             let batch = AcknowledgementBatch::default().with_first_offset(offset).with_last_offset(offset);
@@ -167,7 +167,7 @@ async fn fetch(session: &Session<FakeCaller>, request: ShareFetchRequest) -> Sha
     answer
 }
 
-/// Each event with its offset and its try, as another decoder than the bus's reads them.
+/// Returns each event as `value offset/delivery_count`, using an independent decoder.
 fn given(answer: &ShareFetchResponse) -> Vec<String> {
     let mut given = Vec::new();
     for partition in answer.responses.iter().flat_map(|topic| &topic.partitions) {

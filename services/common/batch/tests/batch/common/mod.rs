@@ -1,4 +1,4 @@
-//! What the tests of this crate share: events to choose from, and batches that lie.
+//! Shared test helpers: event generators and builders for malformed batches.
 
 use bytes::{BufMut, Bytes};
 use meridian_batch::layout::{ATTRIBUTES, BATCH_LENGTH, CRC, HEADER_BYTES, MAGIC};
@@ -13,7 +13,8 @@ pub fn codecs() -> impl Strategy<Value = Codec> {
 }
 
 fn some_bytes() -> impl Strategy<Value = Bytes> {
-    // Runs, so that every codec has something to do; sizes on both sides of one varint byte and of a codec's block.
+    // Repeat bytes so that every codec can compress them. The sizes straddle the one-byte varint limit and the codecs'
+    // block sizes.
     (vec(any::<u8>(), 0..40), prop_oneof![8 => 0..8usize, 1 => 1000..3000usize])
         .prop_map(|(unit, times)| Bytes::from(unit.repeat(times)))
 }
@@ -64,14 +65,14 @@ pub fn sample_events() -> Vec<Event> {
         .collect()
 }
 
-/// [`sample_events`], really compressed with the codec.
+/// Builds a batch of [`sample_events`] and asserts that `codec` was actually used.
 pub fn sample(codec: Codec) -> Bytes {
     let batch = build(codec, None, &sample_events());
     assert_eq!(batch[ATTRIBUTES + 1], codec.id());
     batch
 }
 
-/// Makes length, magic and CRC right, as a liar would.
+/// Corrects the length, magic and CRC, so that a malformed batch passes those checks.
 pub fn seal(batch: &mut [u8]) {
     let length = (batch.len() - 12) as i32;
     batch[BATCH_LENGTH..BATCH_LENGTH + 4].copy_from_slice(&length.to_be_bytes());
@@ -80,7 +81,7 @@ pub fn seal(batch: &mut [u8]) {
     batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
 }
 
-/// CRC-32C, a bit at a time: another implementation than the one under test.
+/// A bitwise CRC-32C, independent of the implementation under test.
 fn crc32c(bytes: &[u8]) -> u32 {
     let mut crc = !0u32;
     for byte in bytes {
@@ -92,7 +93,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
     !crc
 }
 
-/// A sealed batch of `count` events at time 0 around whatever `records` are.
+/// Builds a batch with a valid CRC around arbitrary `records`, declaring `count` events at time 0.
 pub fn raw(attributes: i16, count: i32, records: &[u8]) -> Vec<u8> {
     let mut batch = Vec::with_capacity(HEADER_BYTES + records.len());
     batch.put_bytes(0, ATTRIBUTES);
@@ -109,5 +110,5 @@ pub fn raw(attributes: i16, count: i32, records: &[u8]) -> Vec<u8> {
     batch
 }
 
-/// The shortest record there is: no key, no value, no headers.
+/// The shortest valid record: no key, value or headers.
 pub const TINY: [u8; 7] = [12, 0, 0, 0, 1, 1, 0];

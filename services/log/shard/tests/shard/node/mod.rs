@@ -1,4 +1,4 @@
-//! A node's shards over a simulated disk and an index in memory, process after process.
+//! Test harness that runs a node's shards on a simulated disk and an in-memory index, across process restarts.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -21,31 +21,31 @@ use tokio::sync::watch;
 
 pub const STREAM: StreamId = StreamId(1);
 pub const HOME: Origin = Origin::first(RegionId(1));
-/// A shard of another region, of which this node holds a copy.
+/// A shard of another region, which this node mirrors.
 pub const COPY: ShardId = ShardId { origin: Origin::first(RegionId(2)), no: ShardNo(5) };
 pub const SHARDS: u16 = 2;
 const ME: NodeId = NodeId(1);
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 16 << 10, stock: 1, reserve_bytes: 0 };
 
-/// What outlives a process.
+/// The simulated node's disk, index store and settings, which survive a restart.
 pub struct Machine {
     pub disk: SimDisk,
     pub kv: Arc<MemoryKeyValue>,
     pub boot: u64,
-    /// What its region writes as.
+    /// The origin that the node's region writes as.
     pub home: Origin,
-    /// Who elects.
+    /// Creates the placement for each new process.
     pub placement: fn(SoleReplica) -> Arc<dyn Placement>,
-    /// After how long without frames the volume is told what is applied.
+    /// Idle time after which the applied mark is written to the volume.
     pub mark_after: Duration,
-    /// After how long without entries an empty round proves the last one.
+    /// Idle time after which the writer adds an empty round, which proves that the last one was synced.
     pub idle: Duration,
-    /// What is kept free on the disk.
+    /// Disk space that the volume keeps free.
     pub reserve_bytes: u64,
 }
 
-/// A process.
+/// One run of the node, from start to shutdown or crash.
 pub struct Process {
     pub host: Arc<ShardHost>,
     pub index: Arc<Index>,
@@ -54,7 +54,7 @@ pub struct Process {
     thread: JoinHandle<()>,
     /// Becomes true when the disk has failed.
     pub failed: watch::Receiver<bool>,
-    /// What should have ended the process beyond that.
+    /// Fatal errors other than a disk failure. They would have ended a real process.
     fatal: Arc<Mutex<Vec<String>>>,
 }
 
@@ -62,7 +62,7 @@ impl Machine {
     pub fn new(seed: u64) -> Self {
         let disk = SimDisk::new(seed);
         DiskIdentity::format_as(&disk, ClusterUuid::default(), ME, DiskUuid::default(), [7; 16])
-            .expect("an empty disk");
+            .expect("an empty disk should be formattable");
         Self {
             disk,
             kv: Arc::new(MemoryKeyValue::new()),
@@ -75,7 +75,7 @@ impl Machine {
         }
     }
 
-    /// Starts a process on the current runtime. `None`: the disk failed meanwhile.
+    /// Starts a process on the current runtime. Returns `None` if the disk failed during startup.
     pub fn start(&mut self) -> Option<Process> {
         self.boot += 1;
         let index = Arc::new(Index::open(self.kv.clone()).expect("an index"));
@@ -118,7 +118,7 @@ impl Machine {
             None,
         );
         let Ok(host) = opened else {
-            // Nothing of this process may touch the disk when the next one starts.
+            // Stop the writer, so that it cannot touch the disk after the next process starts.
             writer.shutdown();
             thread.join().expect("the writer");
             return None;
@@ -126,8 +126,8 @@ impl Machine {
         Some(Process { host: Arc::new(host), index, recovered, writer, thread, failed, fatal })
     }
 
-    /// Ends a process in order: the writer writes the empty round that proves the last one. Its runtime must be gone.
-    /// The index is back at its last flush.
+    /// Shuts a process down cleanly: the writer adds an empty round, which proves that the last one was synced. The
+    /// index reverts to its last flush. The process's runtime must already be dropped.
     pub fn end(&mut self, process: Process) {
         let Process { host, writer, thread, fatal, index, .. } = process;
         drop((host, index));
@@ -137,8 +137,8 @@ impl Machine {
         self.kv.crash();
     }
 
-    /// Ends a process in the middle of whatever its disk does next. Its runtime must be gone. The disk is then to lose
-    /// its power, or not, and the index is back at its last flush.
+    /// Kills a process during its next disk operation. The index reverts to its last flush. The process's runtime must
+    /// already be dropped, and the caller then decides whether the disk loses power.
     pub fn kill(&mut self, process: Process) {
         if !self.disk.crashed() {
             self.disk.crash_at(self.disk.ops() + 1);
@@ -148,7 +148,7 @@ impl Machine {
 }
 
 impl Process {
-    /// Waits until each shard at home takes publishes, or never will. False: the disk failed before.
+    /// Waits until every shard is ready or damaged. Returns `false` if the disk failed first.
     pub async fn settled(&self) -> bool {
         for shard in self.host.all() {
             let mut watch = shard.watch();
@@ -163,7 +163,7 @@ impl Process {
         true
     }
 
-    /// Waits for something that never comes once the disk has failed.
+    /// Awaits `future`, or returns `None` if the disk fails first.
     pub async fn unless_failed<T>(&self, wait: impl Future<Output = T>) -> Option<T> {
         let mut failed = self.failed.clone();
         tokio::select! {
@@ -173,12 +173,12 @@ impl Process {
     }
 }
 
-/// A runtime for one process.
+/// Creates the runtime for one process.
 pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime")
 }
 
-/// A partition that lives in a shard of this region.
+/// Returns a partition that maps to the local shard `shard_no`.
 pub fn partition_in(no: u16) -> Partition {
     (0..).map(Partition).find(|&partition| shard_of(STREAM, partition, SHARDS) == ShardNo(no)).expect("one")
 }
@@ -187,7 +187,7 @@ pub fn home(no: u16) -> ShardId {
     ShardId { origin: HOME, no: ShardNo(no) }
 }
 
-/// A batch of one producer, whose bytes are told by its first sequence.
+/// Returns a publish from the partition's producer. Its content is derived from the partition and first sequence.
 pub fn publish(partition: Partition, sequence: i32, events: u32, bytes: usize) -> Publish {
     let producer = Producer {
         id: ProducerId(i64::from(partition.0) + 100),
@@ -212,7 +212,7 @@ pub fn publish(partition: Partition, sequence: i32, events: u32, bytes: usize) -
     }
 }
 
-/// The log of [`COPY`], as its origin committed it.
+/// Returns the log of [`MIRROR_SHARD`], as its origin committed it.
 pub fn mirrored(count: u64) -> Vec<Frame> {
     let mut frames: Vec<Frame> = Vec::new();
     for seq in 1..=count {

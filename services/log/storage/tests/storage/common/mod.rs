@@ -1,4 +1,4 @@
-//! What the tests of the volume share: frames from numbers, and a model of what must stand.
+//! Shared volume test helpers: frame builders and a model of the expected contents.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -18,10 +18,10 @@ use uuid::Uuid;
 
 pub const SECRET: [u8; 16] = *b"0123456789abcdef";
 
-/// How many seeds a test runs: `MERIDIAN_SEEDS` multiplies.
+/// Returns the seeds to run: `base` of them, multiplied by `MERIDIAN_SEEDS`.
 pub fn seeds(base: u64) -> std::ops::Range<u64> {
     let times = std::env::var("MERIDIAN_SEEDS").map_or(1, |n| n.parse().expect("MERIDIAN_SEEDS is a number"));
-    // `MERIDIAN_SEED=n` runs the one that failed.
+    // `MERIDIAN_SEED=n` reruns a single seed.
     match std::env::var("MERIDIAN_SEED") {
         Ok(one) => {
             let one = one.parse().expect("MERIDIAN_SEED is a number");
@@ -44,7 +44,7 @@ pub fn formatted(seed: u64) -> Arc<SimDisk> {
         DiskUuid(Uuid::from_u128(2)),
         SECRET,
     )
-    .expect("an empty disk can be formatted");
+    .expect("format empty disk");
     Arc::new(disk)
 }
 
@@ -71,26 +71,26 @@ pub fn frame(shard: ShardId, seq: Seq, epoch: LogEpoch, prev: Chain, payload: Ve
     Frame::build(fields(shard, seq, epoch), prev, Bytes::from(payload))
 }
 
-/// Lays a simulated disk's files into a folder, as a process would read them.
+/// Copies a simulated disk's files into a real directory.
 pub fn lay_out(disk: &SimDisk, folder: &Path) {
-    for name in disk.list().expect("it has not crashed") {
-        let bytes = disk.contents(&name).expect("it is listed");
-        std::fs::write(folder.join(&name), bytes).expect("a file can be written");
+    for name in disk.list().expect("list simulated disk") {
+        let bytes = disk.contents(&name).expect("read simulated file");
+        std::fs::write(folder.join(&name), bytes).expect("write file");
     }
 }
 
-/// All that a look may not change of a folder: names, bytes, and when the files and the folder were changed last.
+/// Captures a directory's file names, contents and change times, to check that inspection modifies nothing.
 pub fn as_it_is(folder: &Path) -> BTreeMap<PathBuf, (Vec<u8>, [i64; 4])> {
     let state = |path: PathBuf| {
-        let found = path.metadata().expect("it is there");
-        let bytes = if found.is_dir() { Vec::new() } else { std::fs::read(&path).expect("it can be read") };
+        let found = path.metadata().expect("read metadata");
+        let bytes = if found.is_dir() { Vec::new() } else { std::fs::read(&path).expect("read file") };
         (path, (bytes, [found.mtime(), found.mtime_nsec(), found.ctime(), found.ctime_nsec()]))
     };
-    let files = std::fs::read_dir(folder).expect("it is there").map(|file| file.expect("a file").path());
+    let files = std::fs::read_dir(folder).expect("read directory").map(|file| file.expect("a file").path());
     files.chain([folder.to_owned()]).map(state).collect()
 }
 
-/// The shards and promises that some entries add up to, with the places of those acknowledged.
+/// The expected logs and promises of a volume, with the locations of acknowledged frames.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Model {
     pub shards: BTreeMap<ShardId, Vec<(Frame, Option<Place>)>>,
@@ -112,13 +112,13 @@ impl Model {
                 Entry::Truncation { shard, from } => {
                     self.shards.entry(*shard).or_default().truncate(from.prev().0 as usize);
                 }
-                // What a log holds stays what it is.
+                // These entries do not change a log's contents.
                 Entry::Moved(_) | Entry::Doubt { .. } | Entry::Applied { .. } => {}
             }
         }
     }
 
-    /// The frame that would come next.
+    /// Builds the shard's next frame.
     pub fn next(&self, shard: ShardId, epoch: LogEpoch, payload: Vec<u8>) -> Frame {
         let last = self.shards.get(&shard).and_then(|log| log.last());
         let (seq, chain) =
@@ -126,7 +126,7 @@ impl Model {
         frame(shard, seq, epoch, chain, payload)
     }
 
-    /// Whether a sound volume holds exactly this; if not, the first difference.
+    /// Returns the first difference from the recovered volume, or `None` if it matches and is undamaged.
     pub fn differs(
         &self,
         recovered: &Recovered,
@@ -163,7 +163,7 @@ impl Model {
                     return Some(format!("{id}:{seq} has moved from {acknowledged:?} to {place:?}"));
                 }
             }
-            // Law: an index never points outside the volume. Every place given out stays readable.
+            // Invariant: every location that was handed out stays readable.
             for (frame, place) in log {
                 if let Some(place) = place
                     && reader.read_expecting_uncached(*place, *id, frame.header.seq).ok().as_ref()

@@ -1,4 +1,4 @@
-//! A workload that is a function of its seed, and what an index must say of any part of it, found the slow way.
+//! A deterministic workload, and a naive model of what the index must return for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,9 +15,8 @@ use meridian_types::{
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// Shards of each of the two origins.
+/// Number of shards in each of the two origins.
 pub const SHARDS: u16 = 3;
-/// Streams, with so many partitions each.
 pub const STREAMS: u64 = 3;
 pub const PARTITIONS: u32 = 4;
 const TENANT: TenantId = TenantId::DEFAULT;
@@ -32,7 +31,7 @@ pub fn shards() -> Vec<ShardId> {
         .collect()
 }
 
-/// All lanes that live in a shard.
+/// Returns all lanes of a shard.
 pub fn lanes_in(shard: ShardId) -> Vec<Lane> {
     (1..=STREAMS)
         .flat_map(|stream| (0..PARTITIONS).map(move |partition| (StreamId(stream), Partition(partition))))
@@ -41,7 +40,7 @@ pub fn lanes_in(shard: ShardId) -> Vec<Lane> {
         .collect()
 }
 
-/// A shard's log, made frame by frame.
+/// Generates a shard's log frame by frame.
 pub struct Log {
     shard: ShardId,
     lanes: Vec<Lane>,
@@ -53,7 +52,7 @@ pub struct Log {
 }
 
 impl Log {
-    /// The log of a shard in the world of a seed, from seq 1.
+    /// Creates the generator for a shard and seed, starting at seq 1.
     pub fn new(seed: u64, shard: ShardId) -> Self {
         let own = (u64::from(shard.origin.to_u32()) << 16) | u64::from(shard.no.0);
         Self {
@@ -72,7 +71,6 @@ impl Log {
         }
     }
 
-    /// The next frame.
     pub fn frame(&mut self) -> FrameEffects {
         let kind = match self.rng.random_range(0..20) {
             _ if self.lanes.is_empty() || self.last.seq == Seq::ZERO => FrameKind::EpochStart,
@@ -116,7 +114,7 @@ impl Log {
         if self.place.at > 1 << 20 {
             self.place = Place { file: self.place.file + 1, at: 4096, ..self.place };
         }
-        // Events come with times out of order, as clients have them.
+        // Client timestamps arrive out of order.
         let max_timestamp = Timestamp(hlc.time().0.saturating_sub(self.rng.random_range(0..2_000)));
         let producer = self.rng.random_bool(0.7).then(|| self.producer(lane, events)).filter(|_| events > 0);
         FrameEffects { transaction: None, header, place: self.place, producer, max_timestamp, kept: None }
@@ -124,7 +122,7 @@ impl Log {
 
     fn producer(&mut self, lane: Lane, events: u32) -> ProducerBatch {
         let id = ProducerId(self.rng.random_range(0..4));
-        // Epochs rise in the long run and now and then an old one writes once more.
+        // Epochs increase over time, but an old epoch occasionally writes again.
         let epoch = ProducerEpoch((self.last.seq.0 / 40) as i16 - i16::from(self.rng.random_bool(0.1)));
         let next = self.sequences.entry((lane, id, epoch)).or_insert(0);
         let first_sequence = *next;
@@ -133,7 +131,7 @@ impl Log {
     }
 }
 
-/// Logs of all shards, each as far as it was asked for.
+/// The logs of all shards, generated on demand.
 pub struct World {
     seed: u64,
     logs: BTreeMap<ShardId, (Log, Vec<FrameEffects>)>,
@@ -145,7 +143,7 @@ impl World {
         Self { seed, logs }
     }
 
-    /// The frames of a shard from `from` on, `count` of them.
+    /// Returns `count` frames of a shard, starting at `from`.
     pub fn frames(&mut self, shard: ShardId, from: Seq, count: usize) -> &[FrameEffects] {
         let (log, frames) = self.logs.get_mut(&shard).expect("a shard of the workload");
         let from = usize::try_from(from.0 - 1).expect("a short log");
@@ -155,7 +153,7 @@ impl World {
         &frames[from..from + count]
     }
 
-    /// Compares all that the index holds with what the frames up to its marks add up to.
+    /// Asserts that the index matches the model for the frames up to its marks.
     pub fn check(&mut self, index: &Index) {
         let seed = self.seed;
         let marks: BTreeMap<ShardId, AppliedMark> = index.shards().expect("marks").into_iter().collect();
@@ -193,7 +191,7 @@ impl World {
     }
 }
 
-/// The mark that a frame leaves.
+/// Returns the applied mark after `frame`.
 pub fn mark(frame: &FrameEffects) -> AppliedMark {
     let FrameHeader { seq, log_epoch, hlc, chain, .. } = frame.header;
     AppliedMark { seq, log_epoch, hlc, chain }
@@ -217,7 +215,7 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
         end: last.header.next_offset(),
         last_hlc: last.header.hlc,
         last_timestamp: last.max_timestamp,
-        max_timestamp: frames.iter().map(|frame| frame.max_timestamp).max().expect("a last one"),
+        max_timestamp: frames.iter().map(|frame| frame.max_timestamp).max().expect("at least one frame"),
         bytes: frames.iter().map(|frame| u64::from(frame.header.payload_len)).sum(),
         events: frames.iter().map(|frame| u64::from(frame.header.events)).sum(),
         dropped_bytes: 0,
@@ -256,7 +254,7 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
     state
 }
 
-/// The batches of the highest epoch of each producer, the last few of them.
+/// Computes each producer's most recent batches in its highest epoch.
 fn producers_after(frames: &[FrameEffects]) -> Vec<(ProducerId, ProducerState)> {
     let batches = || frames.iter().filter_map(|frame| Some((frame, frame.producer?)));
     let ids: BTreeSet<ProducerId> = batches().map(|(_, batch)| batch.id).collect();

@@ -1,8 +1,8 @@
-//! Elections: who is fenced, whose answers count, who wins.
+//! Tests of elections: fencing, which promises count, and the choice of a winner.
 
 use super::*;
 
-/// Nodes 1 to 3 with an election of shard 0 just begun.
+/// Returns nodes 1 to 3 with an election of shard 0 just started.
 fn begun() -> Bench {
     let mut bench = Bench::with(3, &[1, 2, 3]);
     bench.beat_all();
@@ -10,7 +10,7 @@ fn begun() -> Bench {
     bench
 }
 
-/// The nodes by how much shard 0 prefers them as leaders, best first.
+/// Sorts `nodes` by shard 0's leader ranking, best first.
 fn preferred(nodes: &[u32]) -> Vec<u32> {
     let mut nodes = nodes.to_vec();
     nodes.sort_by_key(|node| std::cmp::Reverse(rank::rank(rank::For::Leading, shard(0), NodeId(*node))));
@@ -89,7 +89,7 @@ fn the_longest_of_a_copys_damaged_logs_wins_once_all_have_answered() {
     }
 }
 
-/// A set of a past shard that never had a leader, on a driver that has heard all.
+/// Returns the first election of a shard of another origin, with heartbeats received from all nodes.
 fn begun_for_a_past_shard() -> Bench {
     let mut bench = begun();
     let config = Config { home: Some(Origin::first(RegionId(2))), ..Config::default() };
@@ -148,7 +148,7 @@ fn the_longest_log_of_a_past_shard_leads_even_if_it_shall_go_until_others_have_i
     assert!(bench.leader().is_some_and(|leader| leader.node != NodeId(3)), "others have as much by now");
 }
 
-/// Who was elected and did not lead is passed over, though it is the longest.
+/// A node that was elected but failed to lead is passed over, even if it has the longest log.
 #[test]
 fn a_copys_longest_log_that_cannot_lead_is_passed_over() {
     let mut bench = begun_for_a_past_shard();
@@ -296,8 +296,8 @@ fn who_leaves_the_set_is_fenced_and_cannot_win() {
     assert_eq!(bench.leader().unwrap().node, NodeId(3), "what node 1 alone has was never committed");
 }
 
-/// The simulation's case: a set shrinks to a shorter log and a damaged one, and who has everything has just left it. Only a
-/// leader could mend the damaged one, and nobody could be elected, for ever.
+/// Found by the simulation: the set shrinks to one short log and one damaged log, and the only complete replica has
+/// just left. Only a leader could repair the damage, so no election could ever finish.
 #[test]
 fn a_change_is_taken_back_where_only_who_left_can_lead() {
     let mut bench = Bench::led(3, &[1, 2, 3], 1);

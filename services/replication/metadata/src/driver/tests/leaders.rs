@@ -1,4 +1,4 @@
-//! Shards that have a leader: its death, its restart, its silence, its drain.
+//! Tests of leaders that die, restart, become unreachable or are drained.
 
 use super::*;
 
@@ -39,7 +39,7 @@ fn a_new_driver_knows_who_fell_silent_before_it_drove() {
     bench.input(Input::Tick);
     assert_eq!(bench.begins(), 1, "it has been silent for long enough");
 
-    // One that was heard lately has its whole time.
+    // A node with a recent heartbeat gets its full timeout.
     let mut bench = Bench::led(3, &[1, 2, 3], 1);
     bench.now += 10_000;
     bench.driver = Driver::new(Config::default(), Timestamp(bench.now));
@@ -176,7 +176,7 @@ fn a_draining_leader_stays_while_no_other_lives() {
     assert_eq!(bench.begins(), 0);
 }
 
-/// A full disk takes nothing, and what others have room for goes on.
+/// A full disk accepts no writes, so the shard continues on the nodes that have space.
 #[test]
 fn a_leader_whose_disk_is_full_gives_way_to_one_that_has_room() {
     let all = [1, 2, 3, 4];
@@ -188,13 +188,14 @@ fn a_leader_whose_disk_is_full_gives_way_to_one_that_has_room() {
     bench.answer(2, end(1, 9));
     bench.answer(3, end(1, 9));
     assert_ne!(bench.leader().unwrap().node, NodeId(1), "what only node 1 has was not committed");
-    // There is no better one any more.
+    // With all disks full, no node is a better leader.
     bench.full = vec![1, 2, 3, 4];
     bench.run(20_000, &all);
     assert_eq!(bench.begins(), 1);
 }
 
-/// A disk that is full to the brim promises nothing: nobody would be elected, and what the leader can still do would end.
+/// A completely full disk cannot record a promise, so the election would not finish and the shard would lose its
+/// leader.
 #[test]
 fn a_leader_whose_disk_is_full_stays_while_no_majority_has_room() {
     for (full, live) in [(vec![2], vec![1, 2, 3, 4]), (vec![], vec![1, 2, 4])] {

@@ -1,4 +1,4 @@
-//! What a driver does, behaviour by behaviour, and a toy cluster that looks for schedules nobody thought of.
+//! Unit tests of the driver, and a randomised simulation that searches for unexpected schedules.
 
 mod elections;
 mod leaders;
@@ -30,7 +30,7 @@ pub(super) fn join(node: u32) -> Join {
     Join { node: NodeId(node), disk: disk(node), peer_address: address.clone(), client_address: address }
 }
 
-/// A founded region of that many nodes, with replication 3.
+/// Returns a bootstrapped region with `nodes` nodes and replication factor 3.
 pub(super) fn founded(nodes: u32) -> Placement {
     let mut state = Placement::default();
     let nodes = (1..=nodes).map(join).collect();
@@ -44,18 +44,18 @@ pub(super) fn end(epoch: u32, seq: u64) -> LogEnd {
     LogEnd { epoch: LogEpoch(epoch), seq: Seq(seq) }
 }
 
-/// A driver with its state: proposals are applied as soon as they are made, unless they are held back.
+/// A driver and its placement state. Proposals are applied immediately unless `hold_proposals` is set.
 pub(super) struct Bench {
     pub driver: Driver,
     pub state: Placement,
     pub now: u64,
     pub hold: bool,
-    /// Everything proposed so far.
+    /// All changes proposed so far.
     pub proposed: Vec<Change>,
     pub fenced: Vec<(NodeId, ShardId, LeaderEpoch)>,
     pub told: Vec<(NodeId, Election)>,
     pub full: Vec<u32>,
-    /// What heartbeats say that a leader leads, beyond what was told: `settled`, `durable`, `caught_up`.
+    /// `settled`, `durable` and `caught_up` are the values that leaders report in their heartbeats.
     pub settled: bool,
     pub durable: u64,
     pub caught_up: Option<u32>,
@@ -83,14 +83,14 @@ impl Bench {
         }
     }
 
-    /// With a row for shard 0.
+    /// Creates a harness with a row for shard 0.
     pub fn with(nodes: u32, members: &[u32]) -> Self {
         let mut bench = Self::new(nodes);
         bench.change(Change::Create { shard: shard(0), members: ids(members) });
         bench
     }
 
-    /// With a leader of shard 0 in epoch 1 that is heard and leads.
+    /// Creates a harness in which `leader` leads shard 0 in epoch 1.
     pub fn led(nodes: u32, members: &[u32], leader: u32) -> Self {
         let mut bench = Self::with(nodes, members);
         bench.change(Change::Begin { shard: shard(0), epoch: LeaderEpoch(1) });
@@ -165,7 +165,7 @@ impl Bench {
         }
     }
 
-    /// Time passes with heartbeats of those nodes every 100 ms and a tick every 10.
+    /// Advances time by `ms`, with a tick every 10 ms and heartbeats from `live_nodes` every 100 ms.
     pub fn run(&mut self, ms: u64, beating: &[u32]) {
         for _ in 0..ms / 10 {
             self.now += 10;
@@ -178,7 +178,7 @@ impl Bench {
         }
     }
 
-    /// A node answers the fence of the epoch last begun of shard 0.
+    /// Has `node` promise the latest epoch of shard 0 with an undamaged log.
     pub fn answer(&mut self, node: u32, end: LogEnd) {
         self.promise(node, end, None);
     }

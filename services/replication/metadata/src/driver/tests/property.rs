@@ -1,4 +1,5 @@
-//! The toy cluster under faults, by seed: one leader an epoch, none without what was committed, and always one in the end.
+//! Seeded fault injection on the simulated cluster. Checks that each epoch has one leader, that leaders have all
+//! committed frames, and that every shard eventually has a leader.
 
 use rand::RngExt as _;
 
@@ -7,7 +8,7 @@ use super::*;
 
 const SEEDS: u64 = 400;
 
-/// Every 100 ms or so, something happens.
+/// Injects one random fault or operator action. Called about every 100 ms.
 fn disturb(world: &mut World) {
     let nodes = world.nodes.len() as u32;
     let node = NodeId(world.rng.random_range(1..=nodes));
@@ -60,7 +61,7 @@ fn heal(world: &mut World) {
     world.depose(false);
 }
 
-/// Answers with how many elections there were and how many changes of sets.
+/// Runs one seed and returns the number of elections and of replica set changes.
 fn live_through(seed: u64) -> (usize, usize) {
     let nodes = 3 + (seed % 3) as u32;
     let mut world = World::new(seed, nodes, 2);
@@ -97,7 +98,8 @@ fn one_leader_an_epoch_with_all_that_was_committed_and_always_one_in_the_end() {
     assert!(total.0 > 8 * SEEDS as usize && total.1 > SEEDS as usize, "too little happened: {total:?}");
 }
 
-/// Only node 1's heartbeats are cut off from the driver: it is live for the others, and must not be elected over and over.
+/// Node 1's outgoing links are cut, so it receives messages but its heartbeats are lost. It must not be elected
+/// repeatedly.
 #[test]
 fn a_link_cut_in_one_direction_makes_no_storm_of_epochs() {
     for seed in 0..20 {

@@ -1,11 +1,11 @@
-//! Sets: rows that are made, replicas that are replaced, moved, and never given up too early.
+//! Tests of creating replica sets and of replacing and moving replicas without removing one too early.
 
 use super::*;
 
 const GRACE: u64 = 300_000;
 
 impl Bench {
-    /// Elections of shard 0 end at once, as if every live replica had the same log.
+    /// Finishes an election of shard 0 by having every live replica report the same log.
     fn answer_all(&mut self, beating: &[u32]) {
         for node in beating {
             if self.leader().is_none() && self.row().is_voter(NodeId(*node)) {
@@ -14,7 +14,7 @@ impl Bench {
         }
     }
 
-    /// Until nothing changes any more, with learners that catch up at once.
+    /// Runs until the replica set is stable, with learners that catch up immediately.
     fn settle(&mut self, beating: &[u32]) {
         for _ in 0..50 {
             self.caught_up = self.row().learner.map(|node| node.0);
@@ -61,7 +61,7 @@ fn where_all_nodes_are_drained_before_anything_is_placed_shards_are_placed_all_t
     assert_eq!(bench.state.shard(shard(0)).unwrap().members, ids(&[1, 2]));
 }
 
-/// A region of six with replication 3, of which those nodes hold so much of shard 0, a past one.
+/// Returns a restored region of six nodes with replication factor 3. `holders` gives each node's seq in past shard 0.
 fn restored(held: &[(u32, u64)]) -> Bench {
     let mut bench = Bench::new(6);
     let held = held.iter().map(|(node, seq)| (NodeId(*node), Seq(*seq))).collect();
@@ -73,7 +73,7 @@ fn restored(held: &[(u32, u64)]) -> Bench {
     bench
 }
 
-/// The first set of each shard, as it was proposed last.
+/// Returns the last proposed initial replica sets of shards 0 and 1.
 fn first_sets(bench: &Bench) -> [Option<Vec<NodeId>>; 2] {
     [0, 1].map(|no| {
         bench.proposed.iter().rev().find_map(|change| match change {
@@ -93,12 +93,12 @@ fn those_who_hold_a_past_shard_are_in_its_first_set() {
         set.sort_unstable();
         Some(set)
     };
-    // A full disk has it already.
+    // A holder is chosen even if its disk is full.
     let mut bench = restored(&[(unloved[0], 9), (unloved[1], 7)]);
     bench.full = vec![unloved[0]];
     bench.run(1_000, &[1, 2, 3, 4, 5, 6]);
     assert_eq!(first_sets(&bench)[0], with(&[unloved[0], unloved[1], liked]));
-    // More hold something than there shall be replicas.
+    // There are more holders than replicas.
     let mut bench = restored(&[(unloved[0], 9), (unloved[1], 7), (liked, 1), (unloved[2], 8)]);
     bench.run(1_000, &[1, 2, 3, 4, 5, 6]);
     assert_eq!(first_sets(&bench)[0], with(unloved));
@@ -171,7 +171,8 @@ fn a_dead_member_is_replaced_after_its_grace() {
     assert_eq!(bench.begins(), 0, "each change has begun its own epoch");
 }
 
-/// Who leads the present shard looks producers up in the past one, on its own node. Who is not heard may hold what nobody else has.
+/// The current shard's leader looks up producers in its local replica of the past shard. An unreachable member is kept,
+/// because it may have the only copy.
 #[test]
 fn a_past_shard_comes_to_be_wherever_the_present_one_is() {
     for silent in [None, Some(1)] {
@@ -196,7 +197,8 @@ fn a_past_shard_comes_to_be_wherever_the_present_one_is() {
     }
 }
 
-/// A past shard on nodes 1 to 3, led by 2, of which node 1 held ten frames when the region was restored; the present one is on those.
+/// Returns a past shard on nodes 1 to 3, led by node 2, of which node 1 held ten frames at the restore. The current
+/// shard is on `current`.
 fn past(nodes: u32, present: &[u32]) -> Bench {
     past_beside_full(nodes, present, vec![])
 }
@@ -233,7 +235,7 @@ fn who_holds_most_of_a_past_shard_and_is_silent_is_given_up_only_by_an_operator(
     bench.run(GRACE, &[2, 3, 4]);
     bench.settle(&[2, 3, 4]);
     assert_eq!(bench.row().members, ids(&[1, 2, 3, 4]), "dead for long");
-    // It is back, is drained, and starts again in the middle of that.
+    // Node 1 returns, is drained, and restarts during the drain.
     bench.run(1_000, &[1, 2, 3, 4]);
     bench.change(Change::Drain { node: NodeId(1) });
     bench.settle(&[2, 3, 4]);
@@ -248,7 +250,7 @@ fn of_those_that_a_past_shard_can_do_without_who_is_drained_goes_first() {
     let mut bench = past(4, &[2, 3, 4]);
     bench.settle(&[1, 2, 3, 4]);
     assert_eq!(bench.row().members, ids(&[1, 2, 3, 4]));
-    // The present one has left node 4.
+    // The current shard has left node 4.
     let home = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
     let present = ShardId { origin: home, ..shard(0) };
     let (version, members) = (bench.state.shard(present).unwrap().version, ids(&[2, 3]));
@@ -274,7 +276,8 @@ fn a_past_shard_is_elsewhere_while_the_nodes_of_the_present_one_are_full() {
     assert_eq!(bench.row().members, ids(&[2, 3, 4]));
 }
 
-/// Node 1 holds more than a majority, is dead for long and may not go; node 4, beside which another should be, is full.
+/// Node 1 is long dead but cannot be removed, because it holds more than a majority has. Node 4, which should get a
+/// replica, is full.
 #[test]
 fn nobody_comes_and_goes_for_ever_beside_one_that_may_not_go() {
     for is_drained in [false, true] {
@@ -369,7 +372,7 @@ fn a_set_is_not_changed_to_one_without_a_live_majority() {
     bench.change(Change::Drain { node: NodeId(2) });
     bench.run(3_000, &[1, 2, 4]);
     assert_eq!(bench.row().learner, Some(NodeId(4)));
-    // Node 4 is in, then dies: without node 2, only node 1 of {1, 3, 4} lives.
+    // Node 4 joins and then dies. Without node 2, only node 1 of {1, 3, 4} would be live.
     (bench.caught_up, bench.settled) = (Some(4), false);
     bench.run(100, &[1, 2, 4]);
     bench.answer_all(&[1, 2, 4]);

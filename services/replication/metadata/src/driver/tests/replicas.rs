@@ -1,4 +1,4 @@
-//! The toy's replicas: promises, logs, acks, commits.
+//! Replicas of the simulated cluster, with their promises, logs, acks and commits.
 
 use std::collections::BTreeMap;
 
@@ -7,23 +7,23 @@ use rand::RngExt as _;
 use super::world::World;
 use super::*;
 
-/// A frame is known by the epoch that made it: with its place that is unique.
+/// A log holds the epoch of each frame. Epoch and position together identify a frame.
 pub(super) type Log = Vec<u32>;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Replica {
     pub promised: u32,
     pub log: Log,
-    /// The epoch that it leads in, in this life.
+    /// The epoch in which this replica leads. Cleared by a crash.
     pub leads: Option<u32>,
     pub members: Vec<NodeId>,
     pub learner: Option<NodeId>,
-    /// How far each node has this leader's log.
+    /// Length of this leader's log that each node has acknowledged.
     pub acked: BTreeMap<NodeId, usize>,
-    /// The epoch and how much of its leader's log this follower has matched.
+    /// The leader's epoch, and the length of its log that this follower has matched.
     pub matched: (u32, usize),
     pub committed: usize,
-    /// The log as it was before damage hid its end. `Some`: the replica is unsure of what comes after its log.
+    /// The log before damage cut off its end. If set, the replica does not know what follows its log.
     pub hidden: Option<Log>,
 }
 
@@ -60,7 +60,7 @@ impl World {
         }
     }
 
-    /// A leader writes a frame now and then and sends its whole log to the others.
+    /// Has each leader on the node occasionally append a frame and then send its whole log to the other replicas.
     pub(super) fn replicate(&mut self, id: NodeId) {
         let grows = self.rng.random_ratio(1, 3);
         let node = self.nodes.get_mut(&id).unwrap();
@@ -164,7 +164,7 @@ impl World {
         }
     }
 
-    /// Law 3 in small: what one leader has committed, no other contradicts.
+    /// Advances the commit point, and asserts that no leader contradicts what another has committed.
     pub(super) fn commit(&mut self, id: NodeId, shard: ShardId) {
         let Some(replica) = self.nodes.get_mut(&id).and_then(|node| node.replicas.get_mut(&shard)) else {
             return;

@@ -1,5 +1,5 @@
-//! A toy cluster: replicas that promise, lead, replicate and commit by the rules of docs/internals/replication.md, a placement
-//! log that orders what any driver proposes, and a network that loses, delays, doubles and cuts.
+//! A simulated cluster. Its replicas follow docs/internals/replication.md, its placement log orders the proposals of
+//! all drivers, and its network drops, delays, duplicates and partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,6 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::replicas::{Log, Message, Replica};
 use super::*;
 
-/// Milliseconds of a step.
 pub(super) const STEP: u64 = 10;
 
 #[derive(Clone, Debug)]
@@ -24,12 +23,12 @@ struct Sent {
     at: u64,
     from: NodeId,
     to: NodeId,
-    /// The receiver's process when it was sent: a log is streamed over a connection, which a restart breaks.
+    /// The receiver's boot at send time. Logs are streamed over a connection, which a restart breaks.
     boot: u64,
     message: Message,
 }
 
-/// A driver, and how it sees the placement log: one that was deposed sees less and less of it.
+/// A driver and its view of the placement state. A deposed driver's view lags behind.
 pub(super) struct Leadership {
     pub driver: Driver,
     view: Placement,
@@ -46,12 +45,12 @@ pub(super) struct World {
     pub leaderships: BTreeMap<usize, Leadership>,
     next_leadership: usize,
     sent: Vec<Sent>,
-    /// Cut in this direction.
+    /// Links that drop all messages, as (from, to).
     pub cut: BTreeSet<(NodeId, NodeId)>,
-    /// Of 100 messages, how many are lost and how many are doubled.
+    /// Percentage of messages that are dropped. The same percentage is duplicated.
     pub loss: u32,
     pub delay: u64,
-    /// What any leader of a shard has committed.
+    /// The longest log that any leader of each shard has committed.
     pub(super) committed: BTreeMap<ShardId, Log>,
     elected: BTreeMap<(ShardId, u32), (NodeId, Boot)>,
     pub begins: usize,
@@ -93,7 +92,8 @@ impl World {
         }
     }
 
-    /// Another node leads the placement group. The driver before may go on for a while, seeing nothing new.
+    /// Moves the placement leadership to a random node. With `keep_old_driver`, the old driver keeps running on a stale
+    /// view.
     pub fn depose(&mut self, keep: bool) {
         if keep {
             self.leaderships.retain(|_, leadership| !leadership.lags);
@@ -119,7 +119,7 @@ impl World {
         self.leaderships.retain(|_, leadership| leadership.at != id);
     }
 
-    /// `hurt`: it comes back without the end of its logs, and knows it.
+    /// Restarts a crashed node. With `damage_logs`, it loses the end of its logs and knows that it did.
     pub fn restart(&mut self, id: NodeId, hurt: bool) {
         let node = self.nodes.get_mut(&id).unwrap();
         if !node.up {
@@ -133,7 +133,7 @@ impl World {
         }
     }
 
-    /// Damage is mended from the other replicas: what was never lost is known to be there again.
+    /// Restores every damaged log, as a repair from the other replicas would.
     pub fn mend(&mut self) {
         for replica in self.nodes.values_mut().flat_map(|node| node.replicas.values_mut()) {
             if let Some(log) = replica.hidden.take() {
@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    /// One step of all.
+    /// Advances the whole cluster by one step.
     pub fn step(&mut self) {
         self.now += STEP;
         let (due, later) = std::mem::take(&mut self.sent).into_iter().partition(|sent| sent.at <= self.now);
@@ -211,7 +211,7 @@ impl World {
         }
     }
 
-    /// What a deposed driver proposes may take long on its way.
+    /// Sends a proposal. Proposals of a deposed driver get an extra delay.
     fn propose(&mut self, leadership: usize, at: NodeId, changes: Vec<Change>) {
         let before = self.sent.len();
         self.send(at, at, Message::Propose(leadership, changes));
@@ -221,7 +221,7 @@ impl World {
         }
     }
 
-    /// The placement log takes what any driver proposes, in the order in which it comes.
+    /// Applies a proposal from any driver, in arrival order.
     pub(super) fn order(&mut self, leadership: usize, changes: Vec<Change>) {
         if self.rng.random_ratio(self.loss, 200) {
             return self.drive(leadership, Input::Refused);
@@ -247,7 +247,7 @@ impl World {
         assert_eq!(first, (node, boot), "two elected for {shard} in epoch {epoch}");
         self.elections += 1;
         if self.nodes[&node].boot != boot.0 {
-            return; // That process is gone and leads nothing; what its node has now was not asked.
+            return; // The elected process has exited, and its successor's log was not fenced.
         }
         let log =
             self.nodes[&node].replicas.get(&shard).map(|replica| replica.log.clone()).unwrap_or_default();
@@ -255,7 +255,7 @@ impl World {
         assert!(log.starts_with(&committed), "{node} leads {shard} in {epoch} and lacks what was committed");
     }
 
-    /// Whether every shard has a leader that leads and has committed in its epoch.
+    /// Checks that every shard has a leader that is leading and has committed in its epoch.
     pub fn is_led(&self) -> Result<(), String> {
         for (shard, row) in self.state.shards() {
             let leader = row.leader().ok_or_else(|| format!("{shard} has no leader: {row:?}"))?;

@@ -1,4 +1,4 @@
-//! Nodes of a catalog in one process, talking gRPC over loopback ports, with links that can be cut.
+//! Test harness that runs catalog nodes in one process, connected by gRPC over loopback links that can be cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener};
@@ -23,10 +23,10 @@ use tonic::transport::{Channel, Endpoint, Server};
 use uuid::Uuid;
 
 pub const CLUSTER: ClusterUuid = ClusterUuid(Uuid::from_u128(0xC1));
-/// For what must come to pass, on a machine that does much else.
+/// Generous, so that tests pass on a loaded machine.
 pub const LONG: Duration = Duration::from_secs(60);
 
-/// What node 2 says to node 1 of itself.
+/// Returns a valid header for a message from node 2 to node 1.
 pub fn header() -> RaftHeader {
     RaftHeader {
         group: "catalog".into(),
@@ -75,7 +75,7 @@ pub fn config(node: u32, dir: impl Into<PathBuf>) -> Config {
     }
 }
 
-/// Where everyone is, and which ways are cut.
+/// The nodes' addresses and the links that are cut.
 #[derive(Default)]
 pub struct Net {
     addresses: Mutex<BTreeMap<NodeId, SocketAddr>>,
@@ -143,13 +143,13 @@ pub struct Node {
 
 struct Running {
     group: CatalogGroup,
-    /// Dropped with the node, so that connections end as those of a dead process do.
+    /// Shut down with the node, so that connections close as if the process had died.
     server: Runtime,
 }
 
 pub fn never_fatal() -> OnFatal {
     Arc::new(|what| {
-        // A panic would end one task of Raft's runtime only, and the test would go on.
+        // A panic would end only one task of the Raft runtime, and the test would continue.
         eprintln!("Raft failed: {what}");
         std::process::abort();
     })
@@ -187,7 +187,7 @@ impl Node {
         self.running.as_ref().expect("the node is down").group.handle()
     }
 
-    /// Gone, without a word to the others.
+    /// Stops the node without notifying the others.
     pub async fn down(&mut self) {
         if let Some(running) = self.running.take() {
             running.server.shutdown_background();
@@ -271,11 +271,11 @@ pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// The place in `nodes` of the one that leads.
+/// Waits for a leader and returns its index in `nodes`.
 pub async fn leader(nodes: &[Node]) -> usize {
     let mut found = None;
     until("a leader", || {
-        // One that was restarted may still think that it leads, in an older term.
+        // A restarted node may still consider itself leader in an older term.
         found = (0..nodes.len())
             .filter(|&i| nodes[i].is_up() && nodes[i].handle().status().role == Role::Leader)
             .max_by_key(|&i| nodes[i].handle().status().term);
@@ -285,7 +285,7 @@ pub async fn leader(nodes: &[Node]) -> usize {
     found.unwrap()
 }
 
-/// Waits until all that are up have the same bytes.
+/// Waits until all running nodes have the same state, and returns it.
 pub async fn agree(nodes: &[Node]) -> Arc<Catalog> {
     let states = || -> Vec<Arc<Catalog>> {
         nodes.iter().filter(|node| node.is_up()).map(|node| node.handle().state()).collect()

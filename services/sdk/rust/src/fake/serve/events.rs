@@ -1,4 +1,4 @@
-//! Publishing and reading events.
+//! The fake bus's event service, for publishing and reading.
 
 use std::pin::Pin;
 
@@ -20,7 +20,6 @@ use super::super::stream::ORIGIN;
 use super::{Face, not_here};
 use crate::StartFrom;
 
-/// Answers that wait for the connection.
 const UNDER_WAY: usize = 16;
 
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -134,7 +133,7 @@ fn is_before(batch: &v1::Batch, time_ms: u64) -> bool {
     BatchView::new(&batch.batch).is_ok_and(|view| view.max_timestamp().unsigned_abs() < time_ms)
 }
 
-/// Sends what there is within the reader's credit, until one of the two goes.
+/// Sends batches within the reader's credit, until the reader or the stream is gone.
 async fn feed(
     face: Face,
     (start, started): (v1::SubscribeStart, v1::SubscribeStarted),
@@ -152,7 +151,7 @@ async fn feed(
         changed.mark_unchanged();
         while credit > 0 {
             let batch = face.0.act(|state, _| {
-                // Deleted: the reader hears it when it asks again.
+                // If the stream was deleted, the reader finds out when it resubscribes.
                 let stream = state.stream(start.stream.as_ref()).ok()?;
                 (stream.id() == next.stream).then(|| stream.next_batch(&mut next, &start.only_partitions))
             })?;

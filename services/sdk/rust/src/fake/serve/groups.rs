@@ -1,4 +1,4 @@
-//! Consumer groups.
+//! The fake bus's consumer group service.
 
 use meridian_wire::v1;
 use meridian_wire::v1::group_service_server::GroupService;

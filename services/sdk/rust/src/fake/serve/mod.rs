@@ -1,4 +1,4 @@
-//! The gRPC face of the fake bus. What it does not do it refuses, and says so.
+//! The gRPC services of the fake bus. Unsupported calls fail with an explanation.
 
 mod events;
 mod groups;
@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::region::Region;
 
-/// Answers calls.
+/// Implements the gRPC services on a fake region.
 #[derive(Clone)]
 pub(super) struct Face(pub(super) Arc<Region>);
 

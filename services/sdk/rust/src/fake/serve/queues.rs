@@ -1,4 +1,4 @@
-//! Work queues.
+//! The fake bus's work queue service.
 
 use meridian_types::{Lane, Offset};
 use meridian_wire::v1::queue_service_server::QueueService;

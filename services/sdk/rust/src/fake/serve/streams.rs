@@ -1,4 +1,4 @@
-//! Streams.
+//! The fake bus's stream management service.
 
 use meridian_wire::v1;
 use meridian_wire::v1::stream_service_server::StreamService;

@@ -1,7 +1,7 @@
-//! The region does not answer, and another one takes over. A region's lanes are its own, so nobody there can tell what the first one has stored.
+//! Fails a publisher over to another region, which cannot tell what the first one has stored.
 //!
-//! Laws: what no try can have stored goes on in the other region, in its order. What may be stored goes there too only where the caller
-//! would rather have an event twice than not at all. Else it fails, and says that nobody knows.
+//! Events that no attempt can have stored continue in order in the new region. Events that may be stored are resent
+//! only if the caller accepts duplicates, and otherwise fail with an unknown outcome.
 
 use std::time::Instant;
 
@@ -14,16 +14,16 @@ use super::super::partition::{Dropped, Partition};
 use super::super::receipt::Waiters;
 use super::Core;
 
-/// What a region says that has no majority, or no leader yet.
+/// The errors of a region that has no majority or no leader yet.
 const OUT_OF_SERVICE: [Reason; 4] =
     [Reason::NotLeader, Reason::NotReady, Reason::ShardUnreachable, Reason::DeadlineExceeded];
 
-/// What the region does with batches.
+/// Tracks whether the current region is processing batches.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Service {
-    /// When it last dealt with one, or the first event came after none was open.
+    /// When the region last processed a batch, or an event was queued while none was pending.
     at: Instant,
-    /// It has said since that it cannot deal with any.
+    /// Whether the region has since reported that it cannot process batches.
     is_out: bool,
 }
 
@@ -32,7 +32,7 @@ impl Service {
         Self { at, is_out: false }
     }
 
-    /// An answer came.
+    /// Updates the health from a response.
     pub(super) fn heard(&mut self, now: Instant, response: &PublishBatchesResponse) {
         let is_out = match &response.result {
             Some(Answer::Error(error)) => OUT_OF_SERVICE.iter().any(|reason| error.reason == reason.as_str()),
@@ -47,27 +47,29 @@ impl Service {
 }
 
 impl<W: Waiters> Core<W> {
-    /// Since when the region has dealt with nothing, while events wait for that.
+    /// Returns since when the region has processed nothing, if events are pending.
     pub(crate) fn unserved_since(&self) -> Option<Instant> {
         (self.open > 0 && self.failed.is_none()).then_some(self.service.at)
     }
 
-    /// Whether the region itself says that it cannot. One that says nothing may only wait for other regions to have an event.
+    /// Whether the region reports that it cannot process batches. One that is merely quiet may be waiting for other
+    /// regions to store an event.
     pub(crate) fn is_out_of_service(&self) -> bool {
         self.service.is_out
     }
 
-    /// The region is there: it gets as much time again.
+    /// Restarts the failover timer, because the region has proved to be up.
     pub(crate) fn wait_anew(&mut self, now: Instant) {
         self.service = Service::since(now);
     }
 
-    /// Goes on in another region, where nothing is connected yet; `repeats`: also with what may be stored in this one.
+    /// Continues in another region, without connections. With `allow_duplicates`, batches that may be stored in the old
+    /// region are resent too.
     pub(crate) fn turn_to_region(&mut self, now: Instant, repeats: bool) {
         self.links.clear();
         self.attempts.clear();
         self.partitions.iter_mut().for_each(Partition::disconnected);
-        // A stream that was created again has waited for the answers that will not come now.
+        // Finish any pending switch to a recreated stream, whose awaited responses will never come.
         self.regroup(now);
         if self.failed.is_some() {
             return;
@@ -84,7 +86,7 @@ impl<W: Waiters> Core<W> {
         for Dropped { waiters, events, .. } in doubtful {
             self.resolve(waiters, events, Err(error.clone()));
         }
-        // As with a stream that has grown: all else is taken apart, and sent under another session.
+        // Rebatch all other events under a new session, as after a partition increase.
         (self.session, self.grows, self.gone_since) = (None, true, None);
         self.regroup(now);
         self.troubles.clear();

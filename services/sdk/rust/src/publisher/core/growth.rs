@@ -1,7 +1,7 @@
-//! What a publisher does when its stream grows, or is created again: keys belong to other partitions then.
+//! Remaps keys to partitions after a stream gains partitions or is recreated.
 //!
-//! Law: nothing goes where its key belongs now before all that was sent has its answer. So a key's events keep their order over the
-//! change. What the region did not store, and what was never sent, is taken apart and goes, in its order, where it belongs now.
+//! Nothing is sent to a key's new partition until all earlier requests are answered, which preserves per-key order.
+//! Events that were not stored or never sent are then rebatched in order.
 
 use std::time::Instant;
 
@@ -17,17 +17,17 @@ use crate::publisher::partition::{Partition, TakenBack};
 use crate::publisher::receipt::Waiters;
 
 impl<W: Waiters> Core<W> {
-    /// How many partitions there are to send to.
+    /// Returns the number of partitions that events can be sent to.
     pub(crate) fn partitions(&self) -> u32 {
         self.partitions.len() as u32
     }
 
-    /// The largest event that each of them takes.
+    /// Returns the maximum event size.
     pub(crate) fn event_bytes(&self) -> usize {
         self.settings.event_bytes
     }
 
-    /// The stream has so many partitions, or had: a node may be behind.
+    /// Handles a reported partition count. A count that is not higher is ignored, since the node may lag.
     pub(crate) fn on_partitions(&mut self, now: Instant, count: u32) {
         if count <= self.partitions()
             || count > PARTITIONS
@@ -39,7 +39,7 @@ impl<W: Waiters> Core<W> {
         self.add_partitions(now, count);
         self.partitions.iter_mut().for_each(Partition::hold);
         self.grows = true;
-        // Somebody has to say where the new ones lead.
+        // The new partitions need target nodes.
         self.news = true;
         self.regroup(now);
     }
@@ -51,7 +51,7 @@ impl<W: Waiters> Core<W> {
         self.partitions.resize_with(count, new);
     }
 
-    /// Puts everything where it belongs now, once nothing is under way.
+    /// Moves all unsent events to their new partitions, once no request is in flight.
     pub(super) fn regroup(&mut self, now: Instant) {
         let is_over = match &self.recreated {
             Some(_) => self.partitions.iter().all(Partition::has_left),
@@ -76,8 +76,8 @@ impl<W: Waiters> Core<W> {
         for (index, TakenBack { batch, keyed, waiters }) in all {
             let events = match decode(batch, &Limits::STORED) {
                 Ok(events) => events,
-                // It was built here within these limits.
-                Err(error) => unreachable!("valid a moment ago: {error}"),
+                // The batch was built locally within these limits.
+                Err(error) => unreachable!("a locally built batch must decode: {error}"),
             };
             let mut tickets = Vec::with_capacity(events.len());
             for (place, (Record { event, .. }, one)) in (0..).zip(events.zip(waiters.ones(now))) {
@@ -92,7 +92,7 @@ impl<W: Waiters> Core<W> {
                 };
                 match partition.push(&event, by_key, one, &mut self.spare) {
                     Ok(ticket) => tickets.push(ticket),
-                    Err(error) => unreachable!("it was in a batch a moment ago: {error}"),
+                    Err(error) => unreachable!("an event from a valid batch must fit a new one: {error}"),
                 }
             }
             waiters.moved(tickets);
@@ -101,10 +101,10 @@ impl<W: Waiters> Core<W> {
     }
 }
 
-/// How many partitions a node says that the stream has; 0: it does not say.
+/// Returns the partition count that a response reports, or 0 if it reports none.
 pub(super) fn partitions_of(response: &PublishBatchesResponse) -> u32 {
     let refused = match &response.result {
-        // Who leads the partition may know of more than the node that answers.
+        // The partition's leader may know of more partitions than the responding node.
         Some(Answer::Error(error)) if error.reason == Reason::PartitionsChanged.as_str() => {
             error.metadata.get("partitions").and_then(|count| count.parse().ok())
         }

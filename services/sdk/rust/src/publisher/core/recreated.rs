@@ -1,5 +1,7 @@
-//! The stream was deleted, and another created under its name. What no try can have stored goes on into that one, in its order;
-//! where one of a partition's batches may be in the deleted stream, the partition's open events fail, and say so.
+//! Handles a stream that was deleted and recreated under the same name.
+//!
+//! Events that no attempt can have stored continue in order in the new stream. If one of a partition's batches may be
+//! in the deleted stream, all its pending events fail.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,11 +15,11 @@ use super::super::partition::{Dropped, Partition, stored_after};
 use super::super::receipt::Waiters;
 use super::Core;
 
-/// The stream that has the name now.
+/// The new stream that has taken over the name.
 #[derive(Debug)]
 pub(super) struct Recreated {
     pub(super) partitions: u32,
-    /// What a node said of it.
+    /// The error with which a node reported the recreation.
     error: ApiError,
 }
 
@@ -27,7 +29,7 @@ impl<W: Waiters> Core<W> {
         self.settings.stream_id
     }
 
-    /// The name is that stream's, and it has so many partitions, or was and had: a node may be behind.
+    /// Handles the reported ID and partition count of the stream. Older values are ignored, since the node may lag.
     pub(crate) fn on_stream(&mut self, now: Instant, id: StreamId, partitions: u32) {
         if id == self.settings.stream_id {
             self.on_partitions(now, partitions);
@@ -38,7 +40,7 @@ impl<W: Waiters> Core<W> {
         }
     }
 
-    /// A node says that the name is another stream's now, and of which.
+    /// Handles a node's report that the name belongs to a different stream.
     pub(super) fn on_recreated(&mut self, now: Instant, index: usize, error: ApiError) {
         let told = |fact: &str| error.metadata.get(fact).and_then(|text| text.parse::<u64>().ok());
         let partitions = told("partitions").and_then(|count| u32::try_from(count).ok());
@@ -54,7 +56,7 @@ impl<W: Waiters> Core<W> {
         if id > self.settings.stream_id.0 {
             self.turn_to(now, StreamId(id), Recreated { partitions, error });
         } else if !self.partitions[index].is_leaving() {
-            // A node that is behind.
+            // The node lags and reports an older stream.
             self.try_again(now, index, error.retry_after, error.to_string());
         }
     }
@@ -67,11 +69,11 @@ impl<W: Waiters> Core<W> {
         self.add_partitions(now, recreated.partitions);
         self.partitions.iter_mut().for_each(Partition::leave);
         self.recreated = Some(recreated);
-        // Other nodes may lead its shards.
+        // The new stream's shards may have other leaders.
         self.news = true;
     }
 
-    /// Fails what may be in the stream that is gone, and what came after it in its partition.
+    /// Fails the batches that may be in the deleted stream, and the later ones of their partitions.
     pub(super) fn leave_old_stream(&mut self, now: Instant, recreated: &Recreated) {
         for index in 0..self.partitions.len() {
             if self.partitions[index].return_all() {
@@ -91,7 +93,7 @@ impl<W: Waiters> Core<W> {
         }
     }
 
-    /// Fails all that is open: the stream is not there. What comes later may find it again.
+    /// Fails all pending events because the stream does not exist. Later events may still succeed.
     pub(super) fn fail_open(&mut self, now: Instant, error: &ApiError) {
         for index in 0..self.partitions.len() {
             for Dropped { waiters, events, tries } in self.partitions[index].drop_all(now) {

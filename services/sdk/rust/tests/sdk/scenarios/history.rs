@@ -1,4 +1,4 @@
-//! What members did, in its order, and the laws that it must keep.
+//! Records the actions of members in order, and checks the delivery invariants.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::scenario::Scenario;
 
-/// An event in a member's hands.
+/// An event that was delivered to a member.
 #[derive(Clone, Debug)]
 pub struct Held {
     pub number: u64,
@@ -59,7 +59,7 @@ enum Line {
 }
 
 impl History {
-    /// Who was killed says nothing any more.
+    /// Records an action, unless the member was killed.
     pub fn note(&self, member: &str, what: What, held: &Held) {
         let mut lines = self.lines.lock();
         let is_dead = |line: &Line| matches!(line, Line::Killed(dead) if dead == member);
@@ -74,7 +74,7 @@ impl History {
         self.lines.lock().push(Line::Killed(member.to_owned()));
     }
 
-    /// How many events a member has finished.
+    /// Returns how many events a member has handled or failed.
     pub fn finished(&self, member: &str) -> usize {
         let is_its =
             |line: &&Line| matches!(line, Line::Did(by, what, _) if by == member && *what != What::Tried);
@@ -90,15 +90,15 @@ impl History {
         handled.collect()
     }
 
-    /// Waits until it is so.
+    /// Waits until `condition` is true.
     pub async fn until(&self, so: impl Fn(&Self) -> bool) {
         let mut changed = self.changed.subscribe();
         while !so(self) {
-            changed.changed().await.expect("it is there");
+            changed.changed().await.expect("the history owns the sender");
         }
     }
 
-    /// The laws of a group.
+    /// Checks the invariants of a consumer group.
     pub fn check_group(&self, scenario: &Scenario) {
         let mut furthest: BTreeMap<Lane, Offset> = BTreeMap::new();
         let mut handled = BTreeSet::new();
@@ -117,14 +117,14 @@ impl History {
         }
     }
 
-    /// The laws of a queue. `next_of_key`: the next event of the same key.
+    /// Checks the invariants of a work queue. `next_of_key` maps each event to the next one with the same key.
     pub fn check_queue(&self, scenario: &Scenario, next_of_key: &BTreeMap<u64, u64>) {
         let lines = self.lines.lock();
         let mut killed = BTreeSet::new();
         let mut in_hand: BTreeMap<u64, &str> = BTreeMap::new();
         let mut handled: BTreeMap<u64, &str> = BTreeMap::new();
         let mut tries: BTreeMap<u64, u32> = BTreeMap::new();
-        // The first try, and the last.
+        // The history indexes of each event's first and last attempt.
         let mut times: BTreeMap<u64, (usize, usize)> = BTreeMap::new();
         for (time, line) in lines.iter().enumerate() {
             let (member, what, held) = match line {

@@ -1,5 +1,5 @@
-//! Runs the scenarios that every client runs (services/sdk/scenarios): against the fake bus, and against a real one where `MERIDIAN_BIN`
-//! names the program.
+//! Runs the scenarios shared by all clients (services/sdk/scenarios) against the fake bus, and against a real cluster
+//! if `MERIDIAN_BIN` is set.
 
 mod history;
 mod scenario;
@@ -23,12 +23,12 @@ use tokio::task::JoinHandle;
 use world::World;
 
 const WITHIN: Duration = Duration::from_secs(60);
-/// Of the group, or of the queue.
+/// The name of the group or queue.
 const NAME: &str = "work";
-/// As many as there will ever be.
+/// More permits than any scenario has events.
 const ALL: usize = 1_000_000;
 
-/// Time is Tokio's there: what waits is over at once.
+/// The fake bus uses Tokio's paused clock, so waits finish immediately.
 #[tokio::test(start_paused = true)]
 async fn the_fake_bus_keeps_the_contract() {
     for (name, scenario) in scenario::all() {
@@ -40,7 +40,7 @@ async fn the_fake_bus_keeps_the_contract() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_real_bus_keeps_the_contract() {
     let Ok(program) = std::env::var("MERIDIAN_BIN") else {
-        // Past the harness's capture: skipped tests are counted.
+        // Write directly to stderr to bypass output capture, so that skipped tests can be counted.
         let _ =
             writeln!(std::io::stderr(), "SKIPPED: the scenarios against a real bus: MERIDIAN_BIN is not set");
         return;
@@ -56,11 +56,11 @@ async fn run(client: &Client, name: &str, scenario: Scenario) {
     let mut play = Play::begin(client, name, scenario).await;
     let history = Arc::clone(&play.history);
     if tokio::time::timeout(WITHIN, play.play()).await.is_err() {
-        panic!("{name} does not end; handled so far: {:?}", history.handled());
+        panic!("{name} timed out; handled so far: {:?}", history.handled());
     }
 }
 
-/// A scenario that is played.
+/// The state of a running scenario.
 struct Play {
     client: Client,
     stream: String,
@@ -68,13 +68,13 @@ struct Play {
     history: Arc<History>,
     members: BTreeMap<String, Member>,
     published: u64,
-    /// The last event of each key, and the next one of the same key of each event.
+    /// The number of the latest event with each key. `next_of_key` maps each event to the next one with the same key.
     last_of_key: BTreeMap<u64, u64>,
     next_of_key: BTreeMap<u64, u64>,
 }
 
 struct Member {
-    /// A permit for each event that it may finish.
+    /// One permit for each event that the member may finish.
     allowance: Arc<Semaphore>,
     stopper: Stopper,
     task: JoinHandle<()>,
@@ -127,11 +127,11 @@ impl Play {
                     self.history.until(|history| history.finished(by) >= count).await;
                 }
                 Step::Leave { leave } => {
-                    let member = self.members.remove(leave).expect("it is there");
+                    let member = self.members.remove(leave).expect("the member has joined");
                     member.leave().await;
                 }
                 Step::Kill { kill } => {
-                    let member = self.members.remove(kill).expect("it is there");
+                    let member = self.members.remove(kill).expect("the member has joined");
                     self.history.killed(kill);
                     member.task.abort();
                     let _ = member.task.await;
@@ -217,7 +217,7 @@ impl Play {
         Member { allowance, stopper, task }
     }
 
-    /// Waits until all of them are there, and sees that there are no others.
+    /// Waits for the expected dead letters, and asserts that there are no others.
     async fn check_dead_letters(&self, expected: &BTreeSet<u64>) {
         let stream = format!("{}.{NAME}.dead", self.stream);
         loop {
@@ -251,7 +251,7 @@ impl Play {
 }
 
 impl Member {
-    /// It finishes what it has.
+    /// Stops the member after it finishes its current events.
     async fn leave(self) {
         self.stopper.stop();
         self.allowance.add_permits(ALL);
@@ -259,7 +259,7 @@ impl Member {
     }
 }
 
-/// What a worker's function needs.
+/// A queue handler that fails or succeeds as the scenario specifies.
 struct Hands {
     name: String,
     scenario: Arc<Scenario>,

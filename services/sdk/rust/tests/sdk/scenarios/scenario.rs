@@ -1,4 +1,4 @@
-//! The files of services/sdk/scenarios. Their README says what each field means.
+//! The format of the files in services/sdk/scenarios. The README there describes each field.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -55,7 +55,7 @@ pub struct Expect {
     pub dead: BTreeSet<u64>,
 }
 
-/// All of them, by name.
+/// Loads every scenario, keyed by file stem.
 pub fn all() -> BTreeMap<String, Scenario> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scenarios");
     let files = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());

@@ -1,4 +1,4 @@
-//! A region of one node, which `meridian dev` runs. It ends with this.
+//! A single-node cluster run by `meridian dev`, which stops when it is dropped.
 
 use std::fs::File;
 use std::process::{Child, Command, Stdio};
@@ -32,7 +32,7 @@ struct Node {
 }
 
 impl World {
-    /// Waits until it is ready.
+    /// Starts the cluster and waits until it is ready.
     pub fn start(program: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let log = File::create(folder.path().join("dev.log")).unwrap();
@@ -55,7 +55,7 @@ impl World {
             let ended = world.dev.try_wait().unwrap();
             if ended.is_some() || Instant::now() > deadline {
                 let said = std::fs::read_to_string(world.folder.path().join("dev.log"));
-                panic!("no world came up ({ended:?}):\n{}", said.unwrap_or_default());
+                panic!("the cluster did not start ({ended:?}):\n{}", said.unwrap_or_default());
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -69,7 +69,7 @@ impl World {
 
 impl Drop for World {
     fn drop(&mut self) {
-        // Its nodes end with its stdin.
+        // Closing stdin stops the nodes.
         drop(self.dev.stdin.take());
         let _ = self.dev.wait();
     }

@@ -209,7 +209,7 @@ impl ClusterService for Node {
         Ok(Response::new(v1::ListLanesResponse { stream_id, partitions, lanes }))
     }
 
-    /// All events came an hour ago, and the disk is full in thirty days.
+    /// Reports that all events arrived an hour ago, and that the disk will be full in 30 days.
     async fn get_retention(
         &self,
         request: Request<v1::GetRetentionRequest>,

@@ -12,58 +12,58 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
 
-/// The region's own name.
+/// The name of the fake region.
 pub const REGION: &str = "us";
 
-/// How many shards it has.
+/// The number of shards in the region.
 pub const SHARDS: u16 = 16;
 
-/// Misbehaviour, by chance or for good.
+/// Faults that the server injects, randomly or always.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
-    /// How often a batch is refused for now.
+    /// The probability that a batch is rejected as overloaded.
     pub overloaded: f64,
-    /// How often an answer is held back behind the next ones.
+    /// The probability that a response is sent after later ones.
     pub late: f64,
-    /// Batches are taken and never answered.
+    /// If set, batches are neither stored nor acknowledged.
     pub mute: bool,
-    /// How long an answer takes.
+    /// The delay before each publish response.
     pub delay: Duration,
-    /// Partition 0 is refused, to be sent again after so long.
+    /// If set, batches for partition 0 are rejected with this retry delay.
     pub refuse_first: Option<Duration>,
-    /// No reader is told that it has everything, as by a node that is alone.
+    /// If set, marks never report `caught_up`, as on an isolated node.
     pub alone: bool,
-    /// So many subscriptions find damage behind their first batches.
+    /// The number of subscriptions that fail with a damage error after their first batches.
     pub damaged: u32,
 }
 
-/// The nodes of the region, and who leads its shards. With no leaders named, any node takes anything.
+/// The region's nodes and shard leaders. If there are no leaders, any node accepts any batch.
 #[derive(Default)]
 pub struct Placement {
-    /// What clients dial, by the node's id.
+    /// The client endpoint of each node, by node id.
     pub endpoints: BTreeMap<u32, String>,
     /// (epoch, leader) of each shard.
     pub leaders: BTreeMap<u16, (u32, Option<u32>)>,
-    /// Who has replicas of a shard, where that is not everybody.
+    /// The replicas of each shard that is not on every node.
     pub members: BTreeMap<u16, BTreeSet<u32>>,
     /// Whether the nodes lack the cluster calls that were added after the first release.
     pub is_old: bool,
-    /// Nodes that store what they are sent, and answer nothing.
+    /// Nodes that store batches but never respond.
     pub silent: BTreeSet<u32>,
-    /// Nodes that do not run.
+    /// Nodes that are not running.
     pub down: BTreeSet<u32>,
-    /// How many batches came to a node, by its id.
+    /// The number of batches that each node received, by node id.
     pub taken: BTreeMap<u32, u64>,
-    /// How many came to a node that does not lead, and were passed on.
+    /// The number of batches that a follower forwarded to the leader.
     pub passed_on: u64,
-    /// How many were refused because nobody leads.
+    /// The number of batches rejected because there was no leader.
     pub leaderless: u64,
-    /// What operators asked for.
+    /// A log of the administrative requests received.
     pub asked: Vec<String>,
 }
 
 impl Placement {
-    /// Who leads each shard from now on, in the next epoch.
+    /// Sets the leader of every shard and increments its epoch.
     pub fn lead(&mut self, leader: impl Fn(u16) -> Option<u32>) {
         for shard in 0..SHARDS {
             let epoch = self.leaders.get(&shard).map_or(0, |known| known.0);

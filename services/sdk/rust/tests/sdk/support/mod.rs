@@ -17,7 +17,7 @@ pub use control::Faults;
 pub use proxy::CutProxy;
 pub use server::FakeServer;
 
-/// A client that does not wait long.
+/// Creates a client with short backoffs.
 pub fn client(endpoints: &[String]) -> Client {
     let options = ClientOptions {
         min_backoff: Duration::from_millis(1),
@@ -28,7 +28,7 @@ pub fn client(endpoints: &[String]) -> Client {
     Client::connect(endpoints.to_vec(), options).unwrap()
 }
 
-/// Small batches, so that there are many.
+/// Returns publisher options with a small batch size, so that tests produce many batches.
 pub fn small_batches() -> PublisherOptions {
     PublisherOptions {
         batch_bytes: 2048,

@@ -1,4 +1,4 @@
-//! A wire that breaks: forwards TCP, and cuts each connection after a random number of bytes, wherever that falls.
+//! A TCP proxy that cuts each connection after a random number of bytes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 pub struct CutProxy {
     pub endpoint: String,
     cuts: Arc<AtomicU64>,
-    /// The most bytes that a connection carries; 0: as many as it likes.
+    /// The most bytes that a connection carries before it is cut. 0 means unlimited.
     most: Arc<AtomicUsize>,
     task: tokio::task::JoinHandle<()>,
 }
@@ -45,7 +45,7 @@ impl CutProxy {
         self.cuts.load(Ordering::Relaxed)
     }
 
-    /// New connections live.
+    /// Stops cutting new connections.
     pub fn heal(&self) {
         self.most.store(0, Ordering::Relaxed);
     }
@@ -57,7 +57,8 @@ impl Drop for CutProxy {
     }
 }
 
-/// True: it was cut.
+/// Forwards both directions until either side closes or `budget` bytes are used. Returns `true` if the connection was
+/// cut.
 async fn forward(mut near: TcpStream, mut far: TcpStream, mut budget: usize) -> bool {
     let (mut up, mut down) = (vec![0; 16 * 1024], vec![0; 16 * 1024]);
     loop {

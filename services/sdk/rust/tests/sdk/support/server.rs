@@ -26,7 +26,7 @@ use super::control::{Control, Faults, Node};
 
 /// The stream that every test region starts with.
 const STREAM: &str = "s";
-/// How long a killed server's port may take until it is free.
+/// How long to wait for a killed server's port to become free.
 const REBIND_WITHIN: Duration = Duration::from_secs(60);
 
 /// A server on a runtime of its own, so that killing it kills its connections too.
@@ -43,12 +43,13 @@ pub struct FakeServer {
 }
 
 impl FakeServer {
-    /// A region of one node with one stream, `s`.
+    /// Starts a single-node region with one stream, `s`.
     pub fn start(seed: u64, partitions: u32) -> Self {
         Self::region(seed, partitions, 1).remove(0)
     }
 
-    /// A region of so many nodes, counted from 1, with one stream, `s`. They keep everything together, and none leads.
+    /// Starts a region of `nodes` nodes, numbered from 1, with one stream, `s`. The nodes share one store, and no
+    /// leaders are assigned.
     pub fn region(seed: u64, partitions: u32, nodes: u32) -> Vec<Self> {
         let bus = FakeBus::new().with_stream(STREAM, partitions);
         // Installs the hooks.
